@@ -41,8 +41,9 @@ pub struct SavedFiles<'a> {
 /// nothing. Findings about nodes have no forecast, because a saved tree shows no rate of growth.
 ///
 /// `disk-full` means less than 128 MiB, or no room for two more snapshots. The growth of logs is estimated from the
-/// last week. `will-not-start` finds a bad `myid`, `currentEpoch` or `acceptedEpoch`, and logs in the wrong directory.
-/// It is unchecked if a directory is read-only for this process, which should therefore run as the server's user.
+/// last week. `will-not-start` finds a bad `zoo.cfg`, `myid`, `currentEpoch` or `acceptedEpoch`, and logs in the wrong
+/// directory. It does not resolve hosts, bind ports or open key stores. It is unchecked without a `zoo.cfg`, and if a
+/// directory is read-only for this process, which should therefore run as the server's user.
 ///
 /// ```no_run
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

@@ -11,6 +11,7 @@ mod mirrors;
 mod near_limits;
 mod nodes;
 mod quotas;
+mod settings;
 mod startup;
 #[cfg(test)]
 mod tests;

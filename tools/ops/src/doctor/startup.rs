@@ -1,5 +1,6 @@
 //! Reads a server's `zoo.cfg`, and finds what would keep it from starting on its data directory.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
@@ -8,12 +9,15 @@ use zkcells::{Error, ErrorKind};
 use zkcells_data::offline::NumberedFile;
 use zkcells_wire::properties::parse as parse_properties;
 
+use super::settings::Settings;
 use crate::members::observed::epoch_of;
 use crate::model::text::listed;
 use crate::model::{Check, Finding};
 
 /// A larger file is not a configuration.
 const MAX_FILE_BYTES: u64 = 1 << 20;
+
+const ID_ADVICE: &str = "write the number of this server's line in zoo.cfg into that file";
 
 /// Where packages and images keep `zoo.cfg`. Relative paths start at the data directory.
 const USUAL_PLACES: [&str; 8] = [
@@ -27,7 +31,7 @@ const USUAL_PLACES: [&str; 8] = [
     "/etc/kafka/zookeeper.properties",
 ];
 
-/// The settings of a `zoo.cfg` that concern the server's files.
+/// The settings of a `zoo.cfg` that concern the server's start.
 ///
 /// ```no_run
 /// let config = zkcells_ops::ServerConfig::read("/etc/zookeeper/conf/zoo.cfg".as_ref())?;
@@ -41,14 +45,18 @@ pub struct ServerConfig {
     pub data_dir: PathBuf,
     /// Its `dataLogDir`.
     pub log_dir: Option<PathBuf>,
-    /// The ids in its server lines, including its `dynamicConfigFile`.
-    ids: Vec<u64>,
+    /// The id and the client port in each of its server lines, including its `dynamicConfigFile`.
+    members: BTreeMap<u64, Option<u16>>,
+    /// Its `clientPort`.
+    client_port: Option<u16>,
     /// Whether it runs as a member of an ensemble, and so needs `myid` and the files with epochs.
     is_member: bool,
     /// Its `snapshot.trust.empty`, with which it starts from logs alone.
     trusts_logs_alone: bool,
-    /// Why its `dynamicConfigFile` cannot be read. That stops a server, but a copy of its files may lack that one.
-    dynamic_problem: Option<String>,
+    /// What ZooKeeper refuses in it.
+    mistakes: Vec<String>,
+    /// Why it may have further mistakes.
+    why_unchecked: Option<String>,
 }
 
 impl ServerConfig {
@@ -69,22 +77,22 @@ impl ServerConfig {
                 read_text(&file).map_err(|err| format!("{} cannot be read: {err}", file.display()));
             text.map(|text| parse_properties(&text))
         });
+        // An unreadable file stops a server, but a copy of the server's files may lack that one.
         let dynamic_problem = dynamic.clone().and_then(Result::err);
-        let names = settings.keys().chain(dynamic.iter().flatten().flat_map(|it| it.keys()));
-        let ids: Vec<_> =
-            names.filter_map(|name| name.strip_prefix("server.")?.parse().ok()).collect();
-        let may_be_alone = settings.get("standaloneEnabled").is_none_or(|it| it.trim() != "false");
-        let is_member =
-            ids.len() > 1 || dynamic_problem.is_some() || (!may_be_alone && !ids.is_empty());
+        let dynamic = dynamic.and_then(Result::ok);
+        let parsed = Settings::new(&settings, dynamic.as_ref());
+        let is_member = parsed.is_member() || dynamic_problem.is_some();
         let trusts_logs_alone =
             settings.get("snapshot.trust.empty").is_some_and(|it| it.trim() == "true");
         Ok(ServerConfig {
             data_dir,
             log_dir: path("dataLogDir"),
-            ids,
+            members: parsed.members(),
+            client_port: parsed.client_port(),
             is_member,
             trusts_logs_alone,
-            dynamic_problem,
+            mistakes: parsed.mistakes(),
+            why_unchecked: dynamic_problem.or(parsed.why_unchecked()),
         })
     }
 
@@ -128,8 +136,14 @@ pub(super) fn check(
     last_zxid: Option<i64>,
 ) -> Obstacles {
     let directory = without_version(directory);
-    let why_unchecked = config.and_then(|it| it.dynamic_problem.clone());
+    let why_unchecked = match config {
+        Some(config) => config.why_unchecked.clone(),
+        None => Some("its zoo.cfg was not found; pass that file to --offline".into()),
+    };
     let mut obstacles = Obstacles { findings: Vec::new(), why_unchecked };
+    for mistake in config.iter().flat_map(|it| &it.mistakes) {
+        obstacles.add(mistake.clone(), "correct zoo.cfg; a comment needs a line of its own");
+    }
     obstacles.check_places(directory, without_version(log_dir));
     obstacles.check_writable(directory);
     obstacles.check_writable(log_dir);
@@ -143,8 +157,13 @@ pub(super) fn check(
         );
     }
     let has_epochs = directory.join("version-2/currentEpoch").exists();
+    let id_file = directory.join("myid");
+    // Even a standalone server parses this file.
+    let id = obstacles.number_in(&id_file, ID_ADVICE).map(i64::cast_unsigned);
+    if let Some(config) = config.filter(|it| it.is_member) {
+        obstacles.check_id(&id_file, id, config);
+    }
     if config.map_or(has_epochs, |config| config.is_member) {
-        obstacles.check_id(directory, config);
         obstacles.check_epochs(&directory.join("version-2"), last_zxid);
     }
     obstacles
@@ -203,27 +222,23 @@ impl Obstacles {
         }
     }
 
-    fn check_id(&mut self, directory: &Path, config: Option<&ServerConfig>) {
-        let file = directory.join("myid");
-        let advice = "write the number of this server's line in zoo.cfg into that file";
-        let id = self.number_in(&file, advice).map(i64::cast_unsigned);
-        match (config, id) {
-            (None, _) if !file.exists() => {
-                self.why_unchecked = Some(
-                    "there is no myid, which a member needs; pass zoo.cfg to --offline".into(),
-                );
+    /// Checks the `id` in `file` against the server lines of a member.
+    fn check_id(&mut self, file: &Path, id: Option<u64>, config: &ServerConfig) {
+        if !file.exists() {
+            return self.add(format!("{} is missing", file.display()), ID_ADVICE);
+        }
+        let Some(id) = id.filter(|_| !config.members.is_empty()) else { return };
+        match (config.members.get(&id), config.client_port) {
+            (None, _) => {
+                let ids = listed(config.members.keys());
+                let evidence =
+                    format!("{} is {id}, but the server lines have {ids}", file.display());
+                self.add(evidence, ID_ADVICE);
             }
-            (Some(_), _) if !file.exists() => {
-                self.add(format!("{} is missing", file.display()), advice)
-            }
-            (Some(ServerConfig { ids, .. }), Some(id)) if !ids.is_empty() && !ids.contains(&id) => {
-                let evidence = format!(
-                    "{} is {id}, but the server lines have {}",
-                    file.display(),
-                    listed(ids)
-                );
-                self.add(evidence, advice);
-            }
+            (Some(Some(in_line)), Some(port)) if *in_line != port => self.add(
+                format!("clientPort is {port}, but server.{id} has the client port {in_line}"),
+                "remove clientPort from zoo.cfg, or make both equal",
+            ),
             _ => {}
         }
     }
@@ -273,7 +288,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let [data, logs] = ["data", "logs"].map(|name| home.path().join(name));
         let config = format!(
-            "dataDir={}\ndataLogDir={}\nserver.1=a:1:2\nserver.2=b:1:2\n",
+            "dataDir={}\ndataLogDir={}\ninitLimit=10\nsyncLimit=5\nserver.1=a:1:2\nserver.2=b:1:2\n",
             data.display(),
             logs.display()
         );

@@ -4,5 +4,6 @@ mod backup_sources;
 mod backups;
 mod cuts;
 mod directories;
+mod server_configs;
 pub(crate) mod snapshots;
 mod who;

@@ -1,0 +1,256 @@
+//! Finds the settings of a `zoo.cfg` that the parser of ZooKeeper 3.8 and 3.9 refuses.
+//!
+//! `tools/tests/data/zoo-cfg-cases` has an example of each, and is also run against that parser.
+
+use std::collections::BTreeMap;
+
+use zkcells_wire::membership::Member;
+
+use crate::model::text::printable;
+
+/// The keys and values of a properties file.
+type Properties = BTreeMap<String, String>;
+
+/// The `tickTime` of a file without one, in milliseconds.
+const DEFAULT_TICK: i32 = 3000;
+
+const SASL_ENABLED: &str = "quorum.auth.enableSasl";
+const SASL_FOR_LEARNERS: &str = "quorum.auth.learnerRequireSasl";
+const SASL_FOR_SERVERS: &str = "quorum.auth.serverRequireSasl";
+
+/// The syntax of a value.
+#[derive(Clone, Copy)]
+enum Syntax {
+    Int,
+    Long,
+    Port,
+    Boolean,
+    /// A host or a Java class.
+    Name,
+    OneOf(&'static [&'static str]),
+}
+
+impl Syntax {
+    /// Returns the syntax of `key`. Other keys become system properties, whose readers mostly ignore a bad value.
+    fn of(key: &str) -> Option<Syntax> {
+        Some(match key {
+            "tickTime"
+            | "initLimit"
+            | "syncLimit"
+            | "connectToLearnerMasterLimit"
+            | "minSessionTimeout"
+            | "maxSessionTimeout"
+            | "maxClientCnxns"
+            | "clientPortListenBacklog"
+            | "observerMasterPort"
+            | "autopurge.snapRetainCount"
+            | "autopurge.purgeInterval"
+            | "quorum.cnxn.threads.size"
+            | "multiAddress.reachabilityCheckTimeoutMs" => Syntax::Int,
+            "jvm.pause.info-threshold.ms"
+            | "jvm.pause.warn-threshold.ms"
+            | "jvm.pause.sleep.time.ms" => Syntax::Long,
+            "clientPort" | "secureClientPort" => Syntax::Port,
+            "standaloneEnabled"
+            | "reconfigEnabled"
+            | "localSessionsEnabled"
+            | "localSessionsUpgradingEnabled"
+            | "quorumListenOnAllIPs"
+            | "syncEnabled"
+            | "sslQuorum"
+            | "sslQuorumReloadCertFiles"
+            | "portUnification"
+            | "jvm.pause.monitor"
+            | "multiAddress.enabled"
+            | "multiAddress.reachabilityCheckEnabled"
+            | SASL_ENABLED
+            | SASL_FOR_LEARNERS
+            | SASL_FOR_SERVERS => Syntax::Boolean,
+            "clientPortAddress"
+            | "secureClientPortAddress"
+            | "metricsProvider.className"
+            | "serverCnxnFactory" => Syntax::Name,
+            "electionAlg" => Syntax::OneOf(&["3"]),
+            "peerType" => Syntax::OneOf(&["participant", "observer"]),
+            _ => return None,
+        })
+    }
+
+    /// Returns what is expected in place of `value`; `None` if it is valid.
+    fn expected(self, value: &str) -> Option<String> {
+        let (is_valid, expected) = match self {
+            Syntax::Int => (value.parse::<i32>().is_ok(), "a 32-bit integer".into()),
+            Syntax::Long => (value.parse::<i64>().is_ok(), "an integer".into()),
+            Syntax::Port => (value.parse::<u16>().is_ok(), "a port".into()),
+            Syntax::Boolean => return Syntax::OneOf(&["true", "false"]).expected(value),
+            Syntax::Name => (!value.contains([' ', '\t', '#']), "a name".into()),
+            Syntax::OneOf(words) => {
+                (words.iter().any(|word| value.eq_ignore_ascii_case(word)), words.join(" or "))
+            }
+        };
+        (!is_valid).then_some(expected)
+    }
+}
+
+/// A `zoo.cfg`, and its `dynamicConfigFile` if it has a readable one.
+pub(super) struct Settings<'a> {
+    file: &'a Properties,
+    dynamic: Option<&'a Properties>,
+}
+
+impl<'a> Settings<'a> {
+    pub(super) fn new(file: &'a Properties, dynamic: Option<&'a Properties>) -> Self {
+        Settings { file, dynamic }
+    }
+
+    fn value(&self, key: &str) -> Option<&str> {
+        self.file.get(key).map(|value| value.trim())
+    }
+
+    fn int(&self, key: &str) -> Option<i32> {
+        self.value(key)?.parse().ok()
+    }
+
+    fn is(&self, key: &str, word: &str) -> bool {
+        self.value(key).is_some_and(|value| value.eq_ignore_ascii_case(word))
+    }
+
+    /// Returns the settings of the file that lists the members.
+    fn membership(&self) -> impl Iterator<Item = (&String, &String)> {
+        self.dynamic.unwrap_or(self.file).iter()
+    }
+
+    fn server_lines(&self) -> impl Iterator<Item = (&String, &String)> {
+        self.membership().filter(|(key, _)| key.starts_with("server."))
+    }
+
+    /// Returns the id in each server line, and its client port if it has a valid one.
+    pub(super) fn members(&self) -> BTreeMap<u64, Option<u16>> {
+        let member = |(key, value): (&String, &String)| {
+            let id = key.strip_prefix("server.")?.parse().ok()?;
+            Some((id, parse_server_line(key, value).ok().and_then(|it| it.client_port)))
+        };
+        self.server_lines().filter_map(member).collect()
+    }
+
+    pub(super) fn client_port(&self) -> Option<u16> {
+        self.value("clientPort")?.parse().ok()
+    }
+
+    /// Whether the server runs as a member of an ensemble.
+    pub(super) fn is_member(&self) -> bool {
+        let servers = self.server_lines().count();
+        servers > 1 || (servers == 1 && self.is("standaloneEnabled", "false"))
+    }
+
+    /// Returns why [`mistakes`](Self::mistakes) may be incomplete.
+    pub(super) fn why_unchecked(&self) -> Option<String> {
+        if self.membership().any(|(key, _)| is_hierarchical(key)) {
+            return Some("groups and weights are not checked".into());
+        }
+        let (key, _) = self.server_lines().find(|(_, value)| value.contains('|'))?;
+        Some(format!(
+            "{} has several addresses, so Java needs -Dzookeeper.multiAddress.enabled=true",
+            printable(key)
+        ))
+    }
+
+    /// Describes each setting that keeps the server from starting.
+    pub(super) fn mistakes(&self) -> Vec<String> {
+        let mut mistakes = self.bad_values();
+        mistakes.extend(self.misplaced_keys());
+        mistakes.extend(self.unmet_requirements());
+        mistakes.extend(self.bad_timeouts());
+        mistakes.extend(self.lack_of_voters());
+        mistakes
+    }
+
+    fn bad_values(&self) -> Vec<String> {
+        let bad_setting = |(key, value): (&String, &String)| {
+            let expected = Syntax::of(key)?.expected(value.trim())?;
+            Some(format!("{key}={}: expected {expected}", printable(value.trim())))
+        };
+        let bad_line = |(key, value): (&String, &String)| {
+            let why = parse_server_line(key, value).err()?;
+            Some(format!("{}={}: {why}", printable(key), printable(value.trim())))
+        };
+        let settings = self.file.iter().filter_map(bad_setting);
+        settings.chain(self.server_lines().filter_map(bad_line)).collect()
+    }
+
+    fn misplaced_keys(&self) -> Vec<String> {
+        if self.value("dynamicConfigFile").is_none() {
+            return Vec::new();
+        }
+        let is_dynamic = |key: &&String| key.starts_with("server.") || is_hierarchical(key);
+        let in_file = self.file.keys().filter(is_dynamic);
+        let in_file = in_file.map(|key| (key, "belongs in the dynamicConfigFile"));
+        let in_dynamic = self.dynamic.iter().flat_map(|it| it.keys()).filter(|it| !is_dynamic(it));
+        let in_dynamic = in_dynamic.map(|key| (key, "is not allowed in the dynamicConfigFile"));
+        in_file.chain(in_dynamic).map(|(key, why)| format!("{} {why}", printable(key))).collect()
+    }
+
+    fn unmet_requirements(&self) -> Vec<String> {
+        let mut unmet = Vec::new();
+        for port in ["clientPort", "secureClientPort"] {
+            if self.value(&format!("{port}Address")).is_some() && self.value(port).is_none() {
+                unmet.push(format!("{port}Address needs {port}"));
+            }
+        }
+        for (key, needed) in
+            [(SASL_FOR_SERVERS, SASL_FOR_LEARNERS), (SASL_FOR_LEARNERS, SASL_ENABLED)]
+        {
+            if self.is(key, "true") && !self.is(needed, "true") {
+                unmet.push(format!("{key}=true needs {needed}=true"));
+            }
+        }
+        for limit in ["initLimit", "syncLimit"] {
+            if self.is_member() && (self.value(limit).is_none() || self.int(limit) == Some(0)) {
+                unmet.push(format!("a member of an ensemble needs {limit} above 0"));
+            }
+        }
+        unmet
+    }
+
+    fn bad_timeouts(&self) -> Option<String> {
+        let tick = self.int("tickTime").unwrap_or(DEFAULT_TICK);
+        if tick == 0 {
+            return Some("tickTime is 0".into());
+        }
+        // The value -1 also selects the default.
+        let timeout = |key, ticks| {
+            self.int(key).filter(|millis| *millis != -1).unwrap_or(tick.wrapping_mul(ticks))
+        };
+        let min = timeout("minSessionTimeout", 2);
+        let max = timeout("maxSessionTimeout", 20);
+        (min > max).then(|| format!("minSessionTimeout is {min}, but maxSessionTimeout is {max}"))
+    }
+
+    fn lack_of_voters(&self) -> Option<String> {
+        if self.value("dynamicConfigFile").is_some() && self.dynamic.is_none() {
+            return None;
+        }
+        let members = self.server_lines().map(|(key, value)| parse_server_line(key, value).ok());
+        let members: Vec<Member> = members.collect::<Option<_>>()?;
+        let voters = members.iter().filter(|it| !it.is_observer).count();
+        let may_be_standalone = !self.is("standaloneEnabled", "false");
+        if !may_be_standalone && voters == 0 {
+            return Some("standaloneEnabled=false needs the server line of a voter".into());
+        }
+        (may_be_standalone && voters < 2 && members.len() > voters)
+            .then(|| "observers need two voters, or one with standaloneEnabled=false".into())
+    }
+}
+
+fn is_hierarchical(key: &str) -> bool {
+    key.starts_with("group") || key.starts_with("weight")
+}
+
+fn parse_server_line(key: &str, value: &str) -> Result<Member, String> {
+    // ZooKeeper ignores the case of the role.
+    let member: Member = format!("{key}={}", value.to_lowercase()).parse()?;
+    if member.quorum_port == member.election_port {
+        return Err("the quorum port and the election port are the same".into());
+    }
+    Ok(member)
+}

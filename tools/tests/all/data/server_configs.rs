@@ -1,0 +1,84 @@
+//! `zk doctor --offline zoo.cfg` and ZooKeeper's own parser, on the same files.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::support::command::{Workdir, outcome};
+
+const CASES: &str = include_str!("../../data/zoo-cfg-cases");
+const MEMBER: &str = "tickTime=2000 & initLimit=10 & syncLimit=5 & clientPort=2181 & \
+    server.1=127.0.0.1:2888:3888 & server.2=127.0.0.1:2889:3889 & server.3=127.0.0.1:2890:3890";
+
+/// Writes the files of each case into `dir`, and returns its line and its `zoo.cfg`.
+fn write_cases(dir: &Path) -> Vec<(&'static str, PathBuf)> {
+    fs::write(dir.join("myid"), "1\n").unwrap();
+    let write = |(number, case): (usize, &'static str)| {
+        let changes = case.split_once(' ').unwrap_or_default().1;
+        let (changes, dynamic) = changes.split_once(" => ").unwrap_or((changes, ""));
+        let mut lines: Vec<_> = MEMBER.split(" & ").collect();
+        for change in changes.split(" & ") {
+            match change.strip_prefix('-') {
+                Some(key) => lines.retain(|line| !line.starts_with(key)),
+                None => lines.push(change),
+            }
+        }
+        let dynamic_file = dir.join(format!("{number}.dynamic"));
+        fs::write(&dynamic_file, dynamic.replace(" & ", "\n")).unwrap();
+        let lines = lines.join("\n").replace("DYNAMIC", dynamic_file.to_str().unwrap());
+        let file = dir.join(format!("{number}.cfg"));
+        fs::write(&file, format!("dataDir={}\n{lines}\n", dir.display())).unwrap();
+        (case, file)
+    };
+    CASES.lines().filter(|line| !line.starts_with('#')).enumerate().map(write).collect()
+}
+
+#[test]
+fn the_doctor_refuses_the_files_that_zookeeper_refuses() {
+    let work = Workdir::new("");
+    let mut wrong = Vec::new();
+    for (case, file) in write_cases(&work.dir) {
+        let file = file.to_str().unwrap();
+        let (code, output, _) =
+            work.run(&["doctor", "--offline", file, "--only", "will-not-start"]);
+        if code != Some(case.starts_with("refuses").into()) {
+            wrong.push(format!("{case}: {output}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.concat());
+}
+
+#[test]
+fn the_cases_state_what_zookeeper_does() {
+    let work = Workdir::new("");
+    let cases = write_cases(&work.dir);
+    let class_path = std::env::var("ZKCELLS_CLASS_PATH");
+    let class_path = class_path.unwrap_or("/usr/share/java/zookeeper.jar".into());
+    let source = concat!(env!("ZKCELLS_REPOSITORY"), "/tools/tests/data/ParseConfigs.java");
+    let mut java = Command::new("java");
+    java.args(["-cp", &class_path, source]).args(cases.iter().map(|(_, file)| file));
+    let (_, output, errors) = outcome(java.output().unwrap());
+    let results = output.lines().filter(|line| ["accepts", "refuses"].contains(line));
+    let results: Vec<_> = results.collect();
+    assert_eq!(results.len(), cases.len(), "{output}{errors}");
+    for ((case, _), result) in cases.iter().zip(results) {
+        assert!(case.starts_with(result), "ZooKeeper {result} this: {case}");
+    }
+}
+
+#[test]
+fn a_directory_without_its_zoo_cfg_is_not_known_to_start() {
+    let work = Workdir::new("");
+    fs::write(work.dir.join("myid"), "1\n").unwrap();
+    let doctor = || work.run(&["doctor", "--offline", ".", "--strict", "--only", "will-not-start"]);
+    let (code, output, _) = doctor();
+    assert!(
+        code == Some(3) && output.contains("0 findings; unchecked: will-not-start"),
+        "{output}"
+    );
+    fs::write(work.dir.join("zoo.cfg"), "dataDir=.\nclientPort=2181\n").unwrap();
+    assert_eq!(doctor().0, Some(0));
+    // Even a standalone server reads this file.
+    fs::write(work.dir.join("myid"), "one\n").unwrap();
+    assert_eq!(doctor().0, Some(1));
+}
