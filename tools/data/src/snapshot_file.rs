@@ -18,7 +18,7 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, BufWriter, Read, Seek as _, Write};
+use std::io::{self, BufRead as _, BufReader, BufWriter, Read, Seek as _, SeekFrom, Write};
 use std::path::Path;
 
 use bytes::{Bytes, BytesMut};
@@ -35,10 +35,16 @@ const OPEN_ACL_ID: i64 = -1;
 const MAX_KNOWN_ACL_BYTES: usize = 4 << 20;
 const BUFFER_BYTES: usize = 256 << 10;
 
+/// Where the ACL id of a node is among the nodes.
+#[derive(Clone, Copy)]
+pub(crate) struct AclOffset(u64);
+
 /// The two parts of a snapshot that grow, each in a temporary file.
 pub(crate) struct Parts {
     acls: BufWriter<File>,
     nodes: BufWriter<File>,
+    /// The size of `nodes`.
+    node_bytes: u64,
     /// The buffer in which a node is encoded.
     record: BytesMut,
     /// The number of ACLs, which is also the last id.
@@ -55,6 +61,7 @@ impl Parts {
         Ok(Parts {
             acls: BufWriter::with_capacity(BUFFER_BYTES, tempfile::tempfile_in(dir)?),
             nodes: BufWriter::with_capacity(BUFFER_BYTES, tempfile::tempfile_in(dir)?),
+            node_bytes: 0,
             record: BytesMut::new(),
             acl_count: 0,
             known: HashMap::new(),
@@ -70,13 +77,14 @@ impl Parts {
         data: &[u8],
         acl: &[Acl],
         stat: &Stat,
-    ) -> io::Result<()> {
+    ) -> io::Result<AclOffset> {
         let acl_id = self.acl_id(acl)?;
         let to = &mut self.record;
         to.clear();
         let name = if path == "/" { "" } else { path };
         write_buffer(Some(name.as_bytes()), to);
         write_buffer((!null::is_null(data)).then_some(data), to);
+        let acl_offset = AclOffset(self.node_bytes + to.len() as u64);
         for long in [acl_id, stat.czxid, stat.mzxid, stat.ctime, stat.mtime] {
             long.write(to);
         }
@@ -85,7 +93,21 @@ impl Parts {
         }
         stat.ephemeral_owner.write(to);
         stat.pzxid.write(to);
-        self.nodes.write_all(to)
+        self.nodes.write_all(to)?;
+        self.node_bytes += to.len() as u64;
+        Ok(acl_offset)
+    }
+
+    /// Replaces the ACL of a node that was added earlier.
+    pub(crate) fn replace_acl(
+        &mut self,
+        AclOffset(offset): AclOffset,
+        acl: &[Acl],
+    ) -> io::Result<()> {
+        let acl_id = self.acl_id(acl)?;
+        self.nodes.seek(SeekFrom::Start(offset))?;
+        self.nodes.write_all(&acl_id.to_be_bytes())?;
+        self.nodes.seek(SeekFrom::End(0)).map(drop)
     }
 
     fn acl_id(&mut self, acl: &[Acl]) -> io::Result<i64> {

@@ -26,6 +26,7 @@ mod base;
 mod cut;
 mod format;
 mod hidden_acls;
+mod parents;
 mod snapshot;
 mod spool;
 

@@ -14,8 +14,9 @@ use zkcells::{Acl, Error, ErrorKind, Mode, Perms, Stat, ZkPath};
 use zkcells_os::files;
 use zkcells_wire::rules::MAX_TTL_MILLIS;
 
+use super::parents::MissingParents;
 use crate::PathFilter;
-use crate::snapshot_file::Parts;
+use crate::snapshot_file::{AclOffset, Parts};
 use crate::sources::{Consistency, Source, hidden_acl, is_above_cells, scope_without_reserved};
 
 const OPERATION: &str = "restore";
@@ -51,8 +52,10 @@ pub struct WrittenSnapshot {
     pub ttl_nodes: usize,
     /// The size of the largest node data in bytes, which the servers' `jute.maxbuffer` must allow.
     pub max_data_length: usize,
-    /// The ancestors that the source lacks, or has as virtual nodes. They are empty, and open to all clients.
+    /// The ancestors that the source lacks, or has as virtual nodes. They are empty.
     pub ancestors: Vec<ZkPath>,
+    /// The `ancestors` that have got the ACLs of the protected nodes below them. The others are open to all clients.
+    pub protected_ancestors: Vec<ZkPath>,
 }
 
 /// Writes `source` as a snapshot into the empty or missing directory `data_dir`.
@@ -65,6 +68,8 @@ pub struct WrittenSnapshot {
 /// unreadable or its password hashes are hidden. The [consistency](Source::consistency) of `source` is not checked.
 ///
 /// - An ephemeral node counts as deleted in its parent's `cversion`; the sequence counter and `pzxid` stay.
+/// - A missing ancestor of protected nodes gets their ACL entries. All clients may also list and create the children
+///   of `/`, `/zk` and the root of a cell.
 /// - TTLs count from the saved `mtime`.
 /// - Quotas are written only if `source` has them.
 /// - `/zookeeper/config` is never written, because it lists the old servers. It stays empty on the first leader.
@@ -153,6 +158,7 @@ struct TreeWriter<'a> {
     /// The nodes that every server needs and that are not written yet, parents first.
     reserved: Vec<ZkPath>,
     config: ZkPath,
+    missing_parents: MissingParents,
     written: WrittenSnapshot,
 }
 
@@ -182,6 +188,7 @@ impl<'a> TreeWriter<'a> {
             roots,
             branch: Vec::new(),
             config: zookeeper.child("config"),
+            missing_parents: MissingParents::default(),
             reserved: vec![zookeeper.clone(), zookeeper.child("quota")],
             written: WrittenSnapshot {
                 zxid: cut.unwrap_or_default().max(FIRST_ZXID),
@@ -212,9 +219,7 @@ impl<'a> TreeWriter<'a> {
             self.add_ancestors(&path)?;
         }
         if is_above_cells(entry) {
-            self.written.ancestors.push(path.clone());
-            let stat = Stat { cversion: entry.stat.num_children, ..self.new_stat };
-            return self.write(path, &[], &[], stat);
+            return self.add_missing(path, entry.stat.num_children);
         }
         let acl = if self.options.no_acl { &[] } else { checked_acl(entry)? };
         let stat = Stat {
@@ -227,7 +232,8 @@ impl<'a> TreeWriter<'a> {
         };
         self.written.nodes += 1;
         self.written.max_data_length = self.written.max_data_length.max(entry.data.len());
-        self.write(path, &entry.data, acl, stat)
+        self.missing_parents.protect(&path, acl);
+        self.write(path, &entry.data, acl, stat).map(drop)
     }
 
     fn add_ancestors(&mut self, root: &ZkPath) -> Result<(), Error> {
@@ -241,9 +247,16 @@ impl<'a> TreeWriter<'a> {
             let below = self.roots.iter().filter(|root| root.is_in(&path));
             let children: BTreeSet<_> = below.filter_map(|it| it.components().nth(depth)).collect();
             let cversion = i32::try_from(children.len()).unwrap_or(i32::MAX);
-            self.written.ancestors.push(path.clone());
-            self.write(path, &[], &[], Stat { cversion, ..self.new_stat })?;
+            self.add_missing(path, cversion)?;
         }
+        Ok(())
+    }
+
+    /// Writes an ancestor that the source lacks.
+    fn add_missing(&mut self, path: ZkPath, cversion: i32) -> Result<(), Error> {
+        let offset = self.write(path.clone(), &[], &[], Stat { cversion, ..self.new_stat })?;
+        self.written.ancestors.push(path.clone());
+        self.missing_parents.add(path, offset);
         Ok(())
     }
 
@@ -265,15 +278,22 @@ impl<'a> TreeWriter<'a> {
         Ok(if is_container && may_vanish { CONTAINER_OWNER } else { 0 })
     }
 
-    fn write(&mut self, path: ZkPath, data: &[u8], acl: &[Acl], stat: Stat) -> Result<(), Error> {
+    fn write(
+        &mut self,
+        path: ZkPath,
+        data: &[u8],
+        acl: &[Acl],
+        stat: Stat,
+    ) -> Result<AclOffset, Error> {
         // The `czxid` 0 distinguishes the servers' own node from an ordinary node below a chroot.
         let stat = if path == "/zookeeper" { Stat { czxid: 0, ..stat } } else { stat };
-        self.parts
+        let offset = self
+            .parts
             .add_node(path.as_str(), data, acl, &stat)
             .map_err(|err| file_error(self.dir, &err))?;
         self.reserved.retain(|reserved| *reserved != path);
         self.branch.push(path);
-        Ok(())
+        Ok(offset)
     }
 
     fn finish(mut self) -> Result<WrittenSnapshot, Error> {
@@ -286,6 +306,8 @@ impl<'a> TreeWriter<'a> {
         }
         // Write permission on this node would allow every client to reconfigure the ensemble.
         self.write(self.config.clone(), &[], &[Acl::world(Perms::READ)], Stat::default())?;
+        let protected = self.missing_parents.finish(&mut self.parts);
+        self.written.protected_ancestors = protected.map_err(|err| file_error(self.dir, &err))?;
         let file = publish(self.parts, self.dir, self.written.zxid);
         Ok(WrittenSnapshot {
             file: file.map_err(|err| file_error(self.dir, &err))?,

@@ -322,6 +322,26 @@ fn restore_opens_no_acl_unless_asked() {
 }
 
 #[test]
+fn the_missing_parents_of_a_protected_node_let_no_stranger_replace_it() {
+    let work = Workdir::new("");
+    let nodes = [
+        r#"{"path":"/open/x"}"#,
+        r#"{"path":"/zk/nyc/a/ann","acl":[["sasl","ann",19]]}"#,
+        r#"{"path":"/zk/nyc/a/board","acl":[["world","anyone",2]]}"#,
+        r#"{"path":"/zk/nyc/a/open"}"#,
+    ];
+    let header = r#""roots":["/open/x","/zk/nyc/a/ann","/zk/nyc/a/board","/zk/nyc/a/open"]"#;
+    let (code, _, stderr) = restore(&work, header, &nodes, &["--data-dir", "d"]);
+    assert!(code == Some(0) && stderr.contains("open to all clients: /open\n"), "{stderr}");
+    let acl = |path| work.run(&["--offline", "d", "acl", "get", path]).1;
+    assert_eq!(acl("/open"), "world:anyone:rwdca\n");
+    assert_eq!(acl("/zk/nyc/a"), "sasl:ann:rwdca,world:anyone:wc\n");
+    for shared in ["/", "/zk", "/zk/nyc"] {
+        assert_eq!(acl(shared), "world:anyone:rwc,sasl:ann:rwdca\n", "{shared}");
+    }
+}
+
+#[test]
 fn restore_leaves_out_unreadable_subtrees_and_hidden_hashes_with_exit_code_3() {
     let work = Workdir::new("");
     let nodes = [

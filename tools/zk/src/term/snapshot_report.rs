@@ -64,10 +64,7 @@ pub(crate) async fn run(
         let cells = Vec::from_iter(cells).join(", ");
         print_message(format!("one ensemble will serve the cells {cells}; --only restores one"));
     }
-    if !written.ancestors.is_empty() {
-        let paths: Vec<_> = written.ancestors.iter().map(display_name).collect();
-        print_message(format!("not in the backup, so open to all clients: {}", paths.join(" ")));
-    }
+    print_ancestors(&written);
     print_next_steps(data_dir, &written);
     context.out.item(|| {
         Item::default()
@@ -77,6 +74,20 @@ pub(crate) async fn run(
             .with("ephemerals", ephemerals)
             .with("partial", is_partial)
     })
+}
+
+fn print_ancestors(written: &WrittenSnapshot) {
+    let protected: BTreeSet<_> = written.protected_ancestors.iter().collect();
+    let (protected, open): (Vec<_>, Vec<_>) =
+        written.ancestors.iter().partition(|path| protected.contains(path));
+    for (paths, state) in
+        [(open, "open to all clients"), (protected, "protected like the nodes below")]
+    {
+        if !paths.is_empty() {
+            let paths: Vec<_> = paths.into_iter().map(display_name).collect();
+            print_message(format!("not in the backup, so {state}: {}", paths.join(" ")));
+        }
+    }
 }
 
 fn print_next_steps(data_dir: &Path, written: &WrittenSnapshot) {
