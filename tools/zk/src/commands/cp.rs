@@ -43,7 +43,7 @@ use crate::input::read_ahead::ReadAhead;
 use crate::input::side::{Side, is_pattern, node_path, unexpanded};
 use crate::input::target;
 use crate::options::SideOptions;
-use crate::sys::directory::{IGNORES_CASE, folded};
+use crate::sys::directory::FoldedNames;
 use crate::term::describe::counted;
 use crate::term::output::print_message;
 
@@ -187,12 +187,17 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
     };
     let mut copies = Vec::new();
     let mut taken = HashSet::new();
+    let folded = match &to {
+        Endpoint::File(directory) if several => FoldedNames::of(directory),
+        _ => None,
+    };
     for (from, missing) in sources {
-        match destinations(&from, &tops, is_directory, &mut taken) {
+        match destinations(&from, &tops, is_directory, &mut taken, folded.as_ref()) {
             Ok(to) => copies.push(Transfer { from, missing, to }),
             Err(err) => context.report(err),
         }
     }
+    drop(folded);
     if args.recursive && to.path().is_some() {
         for copy in copies {
             plan_tree(context, &mut planner, &source, copy, &args).await?;
@@ -235,15 +240,18 @@ fn destinations(
     tops: &[Endpoint],
     is_directory: bool,
     taken: &mut HashSet<String>,
+    folded: Option<&FoldedNames>,
 ) -> Result<Vec<Endpoint>, Error> {
     let mut all = Vec::new();
     for top in tops {
         let to = if is_directory { top.child_for(from)? } else { top.clone() };
-        let identity = match &to {
-            Endpoint::File(file) if IGNORES_CASE => folded(&file.to_string_lossy()),
-            other => other.to_string(),
+        let is_folded = match (&to, folded) {
+            (Endpoint::File(file), Some(names)) => {
+                file.file_name().is_some_and(|name| !names.insert(name.as_ref()))
+            }
+            _ => false,
         };
-        if to != Endpoint::Stream && !taken.insert(identity) {
+        if is_folded || (to != Endpoint::Stream && !taken.insert(to.to_string())) {
             let err = Error::new("", from.to_string(), ErrorKind::BadArguments);
             return Err(
                 err.with_detail(format!("another source is also copied to {}", to.display_name()))

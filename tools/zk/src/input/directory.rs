@@ -10,7 +10,7 @@
 //! The *top* is the directory or file that the user has named. If it is a part of a larger tree, the directories above
 //! it are its *outer* directories, and their `zknode.acls` applies unless the top has its own.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
@@ -26,9 +26,7 @@ use zkcells_data::sources::{EntryStream, Source};
 use super::acl::split_entries;
 use super::new_file::{self, Readers, file_error};
 use crate::context::Context;
-use crate::sys::directory::{
-    IGNORES_CASE, OpenDirectory, folded, is_in_the_way, is_plain_name, open_plain,
-};
+use crate::sys::directory::{FoldedNames, OpenDirectory, is_in_the_way, is_plain_name, open_plain};
 
 /// The file with the data of the node that its directory stands for.
 const DATA_FILE: &str = "zknode.data";
@@ -480,8 +478,8 @@ pub(crate) struct DirectoryWriter {
     top: PathBuf,
     /// The directories of the ancestors of the last node.
     open: Vec<(ZkPath, OpenDirectory)>,
-    /// The written paths in lower case, if files do not differ by case.
-    written: Option<HashSet<String>>,
+    /// The written paths, if the file system folds names.
+    written: Option<FoldedNames>,
     /// The ancestors of the last node whose ACLs were stated.
     stated: Vec<(ZkPath, Vec<Acl>)>,
     /// The entries that the ACL file had for each path, once it has been read.
@@ -499,7 +497,7 @@ impl DirectoryWriter {
             root,
             top,
             open: Vec::new(),
-            written: IGNORES_CASE.then(HashSet::new),
+            written: None,
             stated: Vec::new(),
             known_acls: None,
             lacks_line_end: false,
@@ -512,9 +510,7 @@ impl DirectoryWriter {
         let mut file = self.top.clone();
         // Names that came from a server were not validated.
         for name in ZkPath::new(path.as_str())?.components().skip(self.root.components().count()) {
-            let is_named = |reserved: &str| {
-                name == reserved || IGNORES_CASE && name.eq_ignore_ascii_case(reserved)
-            };
+            let is_named = |reserved: &str| name.eq_ignore_ascii_case(reserved);
             if is_git(name)
                 || [DATA_FILE, ACL_FILE, CELLS_DIRECTORY].into_iter().any(is_named)
                 || !is_plain_name(name)
@@ -530,10 +526,10 @@ impl DirectoryWriter {
     /// Writes `entry`, which must follow its parent. After an error, its descendants cannot be written.
     pub(crate) fn write(&mut self, entry: &Entry, readers: Readers) -> Result<(), Error> {
         let file = self.file_of(&entry.path)?;
-        if let Some(written) = &mut self.written
-            && !written.insert(folded(entry.path.as_str()))
+        if let Some(written) = &self.written
+            && file.strip_prefix(&self.top).is_ok_and(|relative| !written.insert(relative))
         {
-            let why = "another node's name differs from this one only in case; use zk backup";
+            let why = "the file system takes its name for another node's; use zk backup";
             return Err(Error::new("", &entry.path, ErrorKind::BadArguments).with_detail(why));
         }
         while self.open.pop_if(|(path, _)| !entry.path.is_in(path)).is_some() {}
@@ -548,6 +544,9 @@ impl DirectoryWriter {
             let why = "a symbolic link or another kind of file is in the way; move it elsewhere";
             if is_in_the_way(&err) { unusable(&file, why) } else { file_error(&file, err) }
         })?;
+        if directory.is_some() && entry.path == self.root {
+            self.written = FoldedNames::of(&self.top);
+        }
         self.open.extend(directory.map(|directory| (entry.path.clone(), directory)));
         self.state_acl(entry).map_err(|err| file_error(&self.top.join(ACL_FILE), err))
     }
@@ -676,17 +675,15 @@ mod tests {
     }
 
     #[test]
-    fn a_name_in_another_case_overwrites_no_file() {
+    fn a_name_that_the_file_system_folds_overwrites_no_file() {
         let sandbox = tempfile::tempdir().unwrap();
         let mut writer = DirectoryWriter::new(ZkPath::root(), sandbox.path().into());
-        writer.written = Some(HashSet::new());
-        let written = ["/", "/a", "/A"].map(|path| {
-            let path = ZkPath::new(path).unwrap();
-            let stat = Stat::default();
-            let entry = Entry::new(path, Bytes::new(), stat);
-            writer.write(&entry, Readers::Usual).is_ok()
-        });
-        assert_eq!(written, [true, true, false]);
+        let entry = |path| Entry::new(ZkPath::new(path).unwrap(), Bytes::new(), Stat::default());
+        writer.write(&entry("/"), Readers::Usual).unwrap();
+        writer.written.insert(FoldedNames::always()).insert("A".as_ref());
+        let written = ["/A", "/b"].map(|path| writer.write(&entry(path), Readers::Usual).is_ok());
+        assert_eq!(written, [false, true]);
+        assert_eq!(fs::read_dir(&sandbox).unwrap().count(), 1);
     }
 
     #[test]

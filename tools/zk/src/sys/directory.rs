@@ -7,15 +7,44 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
+use tempfile::TempDir;
+
 pub(crate) use system::{OpenDirectory, is_in_the_way, open_plain};
 
-/// Whether file systems usually take `a` and `A` for one name.
-pub(crate) const IGNORES_CASE: bool = !cfg!(target_os = "linux");
+/// Finds the names that a file system takes for one file, such as `a` and `A`.
+///
+/// Each file system has its own rules for case and Unicode, so the names are tried in a temporary directory.
+pub(crate) struct FoldedNames(TempDir);
 
-/// Returns a text that is equal for names that differ only in case.
-pub(crate) fn folded(name: &str) -> String {
-    // By character, because the lower case of a whole word depends on the position of a letter.
-    name.chars().flat_map(char::to_uppercase).flat_map(char::to_lowercase).collect()
+impl FoldedNames {
+    /// Returns `None` if the file system of `directory`, which need not exist yet, keeps all names apart.
+    pub(crate) fn of(directory: &Path) -> Option<FoldedNames> {
+        let directory = std::path::absolute(directory).ok()?;
+        let existing = directory.ancestors().find(|it| it.is_dir())?;
+        let builder = zkcells_os::files::temporary_with_mode(0o700);
+        // A read-only directory can have writable files. The system's temporary directory probably has the same rules.
+        let scratch =
+            || builder.tempdir_in(existing).or_else(|_| builder.tempdir()).ok().map(FoldedNames);
+        let names = scratch()?;
+        let samples = ["a", "A", "\u{e9}", "e\u{301}"];
+        let folds = samples.into_iter().any(|sample| !names.insert(sample.as_ref()));
+        folds.then(scratch).flatten()
+    }
+
+    /// Adds the `relative` path. Returns `false` if the file system takes it for one that was added before.
+    pub(crate) fn insert(&self, relative: &Path) -> bool {
+        let path = self.0.path().join(relative);
+        let is_new = !path.exists();
+        // A name that cannot be created here fails in the copy, too.
+        let _ = std::fs::create_dir_all(path);
+        is_new
+    }
+
+    /// Returns an instance for any file system. A test adds a name first, as if another name had been folded into it.
+    #[cfg(test)]
+    pub(crate) fn always() -> FoldedNames {
+        FoldedNames(TempDir::new().unwrap())
+    }
 }
 
 /// Whether `name`, which has no slash, stands for a file with exactly this name.
