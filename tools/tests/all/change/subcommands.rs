@@ -1042,14 +1042,9 @@ async fn a_misconfigured_cell_hides_no_wrong_exclude() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_or_a_snapshot_only_warns_of_an_exclude_that_matches_nothing() {
+async fn an_exclude_must_name_its_cell() {
     let fleet = Fleet::start().await;
-    for command in ["zk backup /zk -o all.zst", "zk restore all.zst /zk --data-dir data"] {
-        let (code, _, stderr) = fleet.sh(&format!("{command} --exclude app/dir --exclude b/app"));
-        assert!(code == Some(0) && stderr.contains("app/dir matches nothing"), "{stderr}");
-        let is_backup = command.contains("backup");
-        assert_eq!(stderr.contains("b/app matches nothing"), !is_backup, "{stderr}");
-    }
+    fleet.ok("zk backup /zk -o all.zst");
     fleet.assert_all(&[
         ("zk restore all.zst --exclude local/app --yes", 2, "in place of local"),
         ("zk backup /zk --exclude local/app -o b.zst", 2, "in place of local"),

@@ -8,6 +8,7 @@ use zkcells::internal::{MIRROR_SUFFIX, Rebase};
 use zkcells::tree::{Entry, ScanOptions};
 use zkcells::{Cells, Error, ErrorKind, Stat, ZkPath};
 use zkcells_change::rollout::{Edit, Plan};
+use zkcells_data::archive::makes_partial;
 use zkcells_data::sources::{Source, Subtree, compared_scope};
 
 use super::{ConfirmArgs, Planner};
@@ -56,16 +57,30 @@ pub(crate) async fn check_excludes(
     Ok(())
 }
 
-/// Warns of each of the `excludes` that matches no node of `source` below the `roots`.
-pub(crate) async fn warn_of_excludes(
+/// Fails if one of the `excludes` matches no node of `source` below the `roots`, because the node that the user meant
+/// would be saved.
+///
+/// An exclude is accepted if it leads only into subtrees that cannot be read, which are not saved anyway.
+pub(crate) async fn require_matches(
     source: &dyn Source,
     roots: &[ZkPath],
     excludes: &[String],
 ) -> Result<(), Stop> {
-    for text in excludes {
+    'excludes: for text in excludes {
         let subpath = subpath(text)?;
-        if !has_match(source, roots, &subpath).await {
-            print_message(matches_nothing(text, roots, &subpath));
+        let mut is_missing = false;
+        for path in roots.iter().map(|root| below(root, &subpath)) {
+            match find(source, path.clone()).await {
+                Ok(Some(_)) => continue 'excludes,
+                Ok(None) => is_missing = true,
+                Err(err) if shows_presence(&err, &path) => continue 'excludes,
+                Err(err) if makes_partial(&err) => {}
+                Err(err) => return Err(err.into()),
+            }
+        }
+        if is_missing {
+            let problem = matches_nothing(text, roots, &subpath);
+            return Err(Stop::usage("", format!("{problem}; correct it, or omit it")));
         }
     }
     Ok(())
@@ -101,15 +116,19 @@ fn below(root: &ZkPath, subpath: &ZkPath) -> ZkPath {
 async fn has_match(tree: &dyn Source, roots: &[ZkPath], subpath: &ZkPath) -> bool {
     for root in roots {
         let path = below(root, subpath);
-        let is_cell = path.parent().is_some_and(|parent| parent == Cells::PREFIX);
-        // Only a node that exists can deny access. A cell that fails exists, too, but shows none of its nodes.
-        let is_present =
-            |err: Error| is_cell || (err.kind() == ErrorKind::NoAuth && path == err.path());
-        if find(tree, path.clone()).await.map_or_else(is_present, |stat| stat.is_some()) {
+        let found = find(tree, path.clone()).await;
+        if found.map_or_else(|err| shows_presence(&err, &path), |stat| stat.is_some()) {
             return true;
         }
     }
     false
+}
+
+/// Whether `err`, from a read of `path`, shows that this node exists.
+fn shows_presence(err: &Error, path: &ZkPath) -> bool {
+    let is_cell = path.parent().is_some_and(|parent| parent == Cells::PREFIX);
+    // Only a node that exists can deny access. A cell that fails exists, too, but shows none of its nodes.
+    is_cell || (err.kind() == ErrorKind::NoAuth && *path == err.path())
 }
 
 /// Returns the mirror's copy that belongs to the node `dir` of `target`, if `target` or `source` has one.

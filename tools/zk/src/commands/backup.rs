@@ -12,7 +12,7 @@ use zkcells_data::archive::{self, Archive, BackupOptions, Cut, CutOptions, Forma
 use zkcells_data::inspect::item::Item;
 use zkcells_data::sources::Consistency;
 
-use crate::change::excludes::warn_of_excludes;
+use crate::change::excludes::require_matches;
 use crate::change::guards::zxids_text;
 use crate::change::targets::cell_of;
 use crate::context::Context;
@@ -59,7 +59,7 @@ pub(crate) struct BackupArgs {
     /// An earlier backup of the same paths; it provides the ACLs that have never changed
     #[arg(long, value_name = "FILE", conflicts_with = "no_acl")]
     base: Option<PathBuf>,
-    /// Skip this subtree; a path relative to each PATH, without wildcards
+    /// Skip this subtree; a path relative to each PATH, without wildcards. It must exist below one PATH
     #[arg(long, value_name = "SUBPATH")]
     exclude: Vec<String>,
     /// Node paths, or zk://HOST:PORT/PATH; wildcards are allowed
@@ -147,7 +147,7 @@ pub(super) async fn run(context: &mut Context, args: BackupArgs) -> Result<(), S
     source.exclude(&roots, &args.exclude)?;
     // Each cell that is down would cost another timeout.
     roots.retain(|root| failed.iter().all(|(path, _)| path != root));
-    warn_of_excludes(&source, &roots, &args.exclude).await?;
+    require_matches(&source, &roots, &args.exclude).await?;
     let output = NewFile::create(&args.output)?;
     let options =
         BackupOptions { format: args.format, ephemerals: args.ephemerals, no_acl: args.no_acl };

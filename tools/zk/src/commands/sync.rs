@@ -21,7 +21,7 @@ use zkcells_data::archive::SnapshotOptions;
 use zkcells_data::sources::{CaptureInfo, Place, Source as _, compared_scope, is_above_cells};
 
 use super::follow::FollowArgs;
-use crate::change::excludes::{check_excludes, warn_of_excludes};
+use crate::change::excludes::{check_excludes, require_matches};
 use crate::change::guards::GuardArgs;
 use crate::change::targets::{self, LastName, Matches};
 use crate::change::trees::TreeCopy;
@@ -305,7 +305,7 @@ pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<
     let aspects = args.flags.filter.apply(&mut source)?;
     if let Some(data_dir) = args.data_dir {
         args.flags.guards.check_consistency(&source, &SyncOptions::default())?;
-        warn_of_excludes(&source, &source.scope().roots, &args.flags.filter.exclude).await?;
+        require_matches(&source, &source.scope().roots, &args.flags.filter.exclude).await?;
         let target = match &args.target {
             Some(path) => Some(target::literal(path)?),
             None => default_snapshot_target(&mut source)?,
