@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
+use serde_json::ser::{Formatter, Serializer};
 use zkcells::internal::tree::Scope;
 use zkcells::tree::{Entry, depth_first};
 use zkcells::{Acl, Error, ErrorKind, Mode, Perms, Stat, ZkPath, null};
@@ -18,6 +19,7 @@ use zkcells_os::files;
 use zkcells_wire::rules::MAX_TTL_MILLIS;
 
 use super::BackupOptions;
+use crate::decode::is_terminal_control;
 use crate::sources::{CaptureInfo, Consistency, Place, Source};
 
 const VERSION: u64 = 2;
@@ -222,8 +224,31 @@ impl NodeLine {
 }
 
 pub(super) fn write_line(to: &mut impl Write, line: &impl Serialize) -> io::Result<()> {
-    serde_json::to_writer(&mut *to, line)?;
+    line.serialize(&mut Serializer::with_formatter(&mut *to, EscapingFormatter))?;
     to.write_all(b"\n")
+}
+
+/// Writes compact JSON that is safe on a terminal. JSON itself escapes only the control characters below the space.
+struct EscapingFormatter;
+
+impl Formatter for EscapingFormatter {
+    fn write_string_fragment<W: Write + ?Sized>(
+        &mut self,
+        to: &mut W,
+        text: &str,
+    ) -> io::Result<()> {
+        // Most data is ASCII, which need not be decoded.
+        if text.is_ascii() && !text.contains('\x7f') {
+            return to.write_all(text.as_bytes());
+        }
+        let mut rest = text;
+        while let Some((at, c)) = rest.char_indices().find(|(_, c)| is_terminal_control(*c)) {
+            let (plain, after) = rest.split_at(at);
+            write!(to, "{plain}\\u{:04x}", u32::from(c))?;
+            rest = after.split_at(c.len_utf8()).1;
+        }
+        to.write_all(rest.as_bytes())
+    }
 }
 
 /// Reads a file at a private offset, so that several readers can share the file.

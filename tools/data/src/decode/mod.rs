@@ -98,11 +98,17 @@ fn as_text(data: &[u8]) -> Option<&str> {
     std::str::from_utf8(data).ok().filter(|_| !data.iter().any(is_binary))
 }
 
-/// Escapes control characters, except newlines and tabs.
+/// Whether a terminal may interpret `c`: a control character, or one that changes the direction of text.
+pub fn is_terminal_control(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Escapes [control characters](is_terminal_control), except newlines and tabs.
 pub fn escaped(text: &str) -> String {
     let mut safe = String::with_capacity(text.len());
     for c in text.chars() {
-        if c.is_control() && !matches!(c, '\n' | '\t') {
+        if is_terminal_control(c) && !matches!(c, '\n' | '\t') {
             safe.extend(c.escape_default())
         } else {
             safe.push(c)
