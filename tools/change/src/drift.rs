@@ -7,6 +7,7 @@ use zkcells::tree::Entry;
 use zkcells::{Error, ErrorKind, Result, ZkPath};
 
 use crate::fields::{self, FieldName, FieldValues};
+use crate::openness::is_private;
 use crate::plans::{Secrets, below_cell};
 use crate::rollout::cell_name;
 
@@ -14,6 +15,8 @@ use crate::rollout::cell_name;
 const FORMAT: &str = "(format)";
 /// The name of the field that is reported if the bytes of a node differ, but no other field does.
 const LAYOUT: &str = "(layout)";
+/// The name of the field that is reported if all clients may read a node in only some cells.
+const ACL: &str = "(acl)";
 
 /// Which nodes a [`Comparison`] gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +44,8 @@ pub struct Comparison {
 struct CellNode {
     cell: String,
     data: Bytes,
+    /// Whether its ACL hides it from some client; `None` if the ACL is unknown.
+    is_private: Option<bool>,
 }
 
 impl Comparison {
@@ -49,7 +54,7 @@ impl Comparison {
         Comparison { extent, copies: BTreeMap::new(), unread: Vec::new(), bytes: 0, max_bytes }
     }
 
-    /// Adds a node of a cell.
+    /// Adds a node of a cell, with its ACL.
     ///
     /// # Errors
     ///
@@ -72,7 +77,8 @@ impl Comparison {
         };
         let copies = self.copies.entry(below.into()).or_default();
         let position = copies.partition_point(|other| other.cell.as_str() <= cell);
-        copies.insert(position, CellNode { cell: cell.into(), data });
+        let is_private = (!node.acl.is_empty()).then(|| is_private(&node.acl));
+        copies.insert(position, CellNode { cell: cell.into(), data, is_private });
         Ok(())
     }
 
@@ -156,8 +162,18 @@ impl ComparedNode<'_> {
         self.copies.iter().map(|copy| copy.cell.as_str())
     }
 
-    /// Whether all cells that have the node have the same bytes.
-    pub fn has_equal_data(&self) -> bool {
+    /// Whether all cells that have the node have the same bytes, and it is private in all or in none of them.
+    pub fn is_equal(&self) -> bool {
+        self.has_equal_data() && self.privacy().is_none()
+    }
+
+    /// Returns how to mask the data, which is private unless it is known to be open in every cell.
+    pub fn secrets(&self, secrets: Secrets) -> Secrets {
+        let is_open = self.copies.iter().all(|copy| copy.is_private == Some(false));
+        if secrets == Secrets::Masked && !is_open { Secrets::AllMasked } else { secrets }
+    }
+
+    fn has_equal_data(&self) -> bool {
         self.copies.windows(2).all(|two| matches!(two, [one, other] if one.data == other.data))
     }
 
@@ -197,8 +213,22 @@ impl ComparedNode<'_> {
                 *name = "***".into();
             }
         }
-        fields.extend(derived.filter(is_compared));
+        fields.extend(derived.into_iter().chain(self.privacy()).filter(is_compared));
         fields
+    }
+
+    /// Returns which copies are private, if others are open. Other differences are usual, because sites have their
+    /// own users.
+    fn privacy(&self) -> Option<FieldValues> {
+        let has = |is_private| self.copies.iter().any(|copy| copy.is_private == Some(is_private));
+        if !(has(true) && has(false)) {
+            return None;
+        }
+        let of_copy = |copy: &CellNode| {
+            let value = if copy.is_private? { "private" } else { "open" };
+            Some((copy.cell.clone(), vec![(ACL.into(), value.into())]))
+        };
+        fields::compare(&self.copies.iter().filter_map(of_copy).collect::<Vec<_>>()).pop()
     }
 
     /// Returns which copies have the same bytes.

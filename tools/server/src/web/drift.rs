@@ -186,7 +186,7 @@ async fn read_cell(
         Extent::Subtrees => ScanOptions::default(),
     };
     let conn = search.conn.clone();
-    let mut entries = scan_all(&*conn, std::mem::take(&mut search.roots), options);
+    let mut entries = scan_all(&*conn, std::mem::take(&mut search.roots), options.including_acls());
     while let Some(found) = entries.next().await {
         match &found {
             Ok(node) => collected.lock().comparison.add(node)?,
@@ -271,7 +271,7 @@ fn differences(node: &ComparedNode, ignored: &[FieldName]) -> Vec<FieldValues> {
         values.sort_by_key(|(_, cells)| std::cmp::Reverse(cells.len()));
         all.push(FieldValues { name: PRESENCE.into(), values });
     }
-    if !node.has_equal_data() {
+    if !node.is_equal() {
         let mut fields = compare_fields(node, ignored);
         // Outliers come first.
         fields.sort_by_key(|field| !field.has_majority());

@@ -290,6 +290,17 @@ async fn drift_compares_by_hash_what_has_too_long_field_names() {
 }
 
 #[tokio::test]
+async fn drift_shows_a_node_that_is_private_in_only_some_cells() {
+    let fleet = Fleet::new().await;
+    let drift = async || fleet.get("/v1/drift?pattern=/zk/*/old").await.text().await;
+    assert!(drift().await.contains(r#""drifted":0"#));
+    let private = vec![Acl::new(Perms::ALL, "ip", "127.0.0.1")];
+    fleet.admin.set_acl("/old", private, Version::Any).await.unwrap();
+    let events = drift().await;
+    assert!(events.contains(r#""drifted":1"#) && events.contains("(acl)"), "{events}");
+}
+
+#[tokio::test]
 async fn drift_leaves_out_the_ignored_fields() {
     let fleet = Fleet::new().await;
     let target = "/v1/drift?pattern=/zk/*/app/config&ignore=";

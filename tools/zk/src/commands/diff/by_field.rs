@@ -5,13 +5,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use futures::future::join_all;
 use futures::stream::{self, StreamExt as _};
 use serde_json::json;
 use zkcells::internal::if_exists;
 use zkcells::tree::{Entry, ScanOptions, scan};
-use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind};
-use zkcells_change::drift::{ComparedNode, Comparison, Extent};
+use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, Node, ZkPath};
+use zkcells_change::drift::{Comparison, Extent};
 use zkcells_change::fields::{self, FieldValues};
 use zkcells_change::plans::{Secrets, one_line, one_line_of};
 use zkcells_data::inspect::item::Item;
@@ -38,8 +37,8 @@ const MAX_VALUES: usize = 3;
 const MAX_CONCURRENT_TREES: usize = 256;
 /// How many of them may share a session, in which their requests wait for each other.
 const MAX_TREES_OF_SESSION: usize = 8;
-/// How many ACLs are read at the same time, unless one node is in more cells than that.
-const MAX_CONCURRENT_ACLS: usize = 2048;
+/// How many ACLs of single nodes are read at the same time. Each holds the data of its node meanwhile.
+const MAX_CONCURRENT_ACLS: usize = 256;
 /// The most bytes of paths and distinct data that are compared.
 const MAX_BYTES: usize = 1 << 30;
 
@@ -76,11 +75,18 @@ impl Fleet {
         context: &mut Context,
         targets: &[NodeTarget],
     ) -> Result<(), Stop> {
-        let mut ahead =
-            ReadAhead::new(context.conn.clone(), targets.iter().map(|it| it.path.clone()));
+        let conn = context.conn.clone();
+        let paths: Vec<_> = targets.iter().map(|it| it.path.clone()).collect();
+        let ahead = ReadAhead::new(conn.clone(), paths.clone());
+        let replies =
+            stream::unfold(ahead, |mut ahead| async move { Some((ahead.next().await?, ahead)) });
+        let reads = replies
+            .zip(stream::iter(paths))
+            .map(|(reply, path)| with_acl(&*conn, path, reply))
+            .buffered(MAX_CONCURRENT_ACLS);
+        let mut reads = std::pin::pin!(reads);
         for target in targets {
-            let Some(reply) = ahead.next().await else { break };
-            let read = reply.map(|node| Entry::new(target.path.clone(), node.data, node.stat));
+            let Some(read) = reads.next().await else { break };
             self.add(context, target.missing, read.map_err(|err| err.at(&target.path)))?;
         }
         Ok(())
@@ -99,7 +105,7 @@ impl Fleet {
         for target in targets {
             let mut location = Location::nodes(context, vec![target.path.clone()]);
             location.exclude(std::slice::from_ref(&target.path), excluded)?;
-            let mut options = ScanOptions::default();
+            let mut options = ScanOptions::default().including_acls();
             options.excluded = location.scope().excluded.clone();
             let top = target.path.clone();
             // The scan continues after `NoAuth`. Any other error ends it, and so counts for the whole subtree.
@@ -125,15 +131,15 @@ impl Fleet {
     }
 }
 
-/// Returns how to mask the data of `node`, which is private if it is private in any cell.
-async fn secrets_of(conn: &dyn Conn, node: &ComparedNode<'_>, secrets: Secrets) -> Secrets {
-    if secrets == Secrets::Shown {
-        return secrets;
-    }
-    let reads: Vec<_> =
-        node.cells().map(|cell| conn.acl(format!("/zk/{cell}{}", node.below)).start()).collect();
-    let acls = join_all(reads).await.into_iter().map(|read| read.map(|(acl, _)| acl));
-    acls.fold(secrets, |secrets, acl| secrets.under(&acl.unwrap_or_default()))
+/// Returns the node in `reply` with its ACL.
+async fn with_acl(
+    conn: &dyn Conn,
+    path: ZkPath,
+    reply: Result<Node, Error>,
+) -> Result<Entry, Error> {
+    let node = reply?;
+    let (acl, _) = conn.acl(&path).await?;
+    Ok(Entry::new(path, node.data, node.stat).with_acl(acl))
 }
 
 /// Fails if an argument would have no effect with one pattern.
@@ -144,7 +150,7 @@ fn check_arguments(args: &DiffArgs) -> Result<(), Stop> {
         || args.sides.source().is_set()
         || args.sides.target().is_set()
     {
-        "one pattern compares only data, so it takes no options for ACLs, counters, versions or one side"
+        "one pattern takes no options for ACLs, counters, versions or one side; --ignore '(acl)' leaves out ACLs"
     } else if !args.filter.exclude.is_empty() && !args.filter.recursive.is_given {
         "with one pattern, --exclude needs -r"
     } else {
@@ -189,17 +195,12 @@ pub(super) async fn run(context: &mut Context, args: &DiffArgs) -> Result<(), St
     let mut drifted = 0;
     let mut nodes = Vec::new();
     for node in fleet.comparison.nodes(&cells) {
-        let is_same_everywhere = node.has_equal_data() && node.missing.is_empty();
+        let is_same_everywhere = node.is_equal() && node.missing.is_empty();
         if !is_recursive || is_one_node || !is_same_everywhere {
             nodes.push(node);
         }
     }
-    // An ACL takes a request of its own, so only the ACLs of these nodes are read.
-    let conn = context.conn.clone();
-    let reads: Vec<_> =
-        nodes.iter().map(|node| secrets_of(&*conn, node, args.shown.secrets())).collect();
-    let concurrency = MAX_CONCURRENT_ACLS.div_ceil(cells.len().max(1));
-    let rules: Vec<Secrets> = stream::iter(reads).buffered(concurrency).collect().await;
+    let rules: Vec<_> = nodes.iter().map(|node| node.secrets(args.shown.secrets())).collect();
     if rules.contains(&Secrets::AllMasked) {
         print_message("data that may be private is masked; --show-secrets prints it");
     }

@@ -50,7 +50,8 @@ With one pattern, zk shows the fields of JSON and KEY=VALUE nodes that differ be
 cells. If most cells agree on a field, the others are outliers, marked with !. The exit
 code is then 3 for missing nodes and for each difference in data, unless --ignore names
 its field. With *, a node that is missing in the global cell is not drift.
-ACLs and counters are not compared, and -r leaves out ephemeral nodes.
+The field (acl) shows a node that all clients may read in only some cells. Other
+differences of ACLs and counters are not compared, and -r leaves out ephemeral nodes.
 
 Counters are sequence counters, and the versions that Kafka and ClickHouse use as
 counters. --versions compares all versions. Ephemeral nodes, zxids and times are not
