@@ -6,4 +6,5 @@ mod cuts;
 mod directories;
 mod server_configs;
 pub(crate) mod snapshots;
+mod verdicts;
 mod who;
