@@ -13,7 +13,7 @@ use std::sync::Arc;
 use futures::future::try_join_all;
 use futures::stream::{self, StreamExt as _};
 use zkcells::internal::CellConfig;
-use zkcells::internal::tree::{is_shared, parent_options};
+use zkcells::internal::tree::parent_options;
 use zkcells::{
     Acl, Auth, CellName, Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Identity,
     Perms, Result, ZkPath,
@@ -126,7 +126,7 @@ impl NewAcls {
         if inherited.is_empty() {
             return Ok(());
         }
-        let acl_of = |path: &ZkPath| inherited.get(&path.parent()?).filter(|_| !is_shared(path));
+        let acl_of = |path: &ZkPath| inherited.get(&path.parent()?);
         edits.fill_acls(|path| Ok(acl_of(path).cloned().unwrap_or_default()))
     }
 

@@ -68,7 +68,7 @@ impl Item {
         // JSON allows some control characters, but a terminal would interpret them. Some readers split
         // lines at Unicode's separators.
         for c in json.chars() {
-            if c.is_control() || matches!(c, '\u{2028}' | '\u{2029}') {
+            if crate::decode::is_terminal_control(c) || matches!(c, '\u{2028}' | '\u{2029}') {
                 self.0.push_str(&format!("\\u{:04x}", u32::from(c)))
             } else {
                 self.0.push(c)

@@ -76,7 +76,7 @@ async fn only_an_acl_that_is_known_and_admits_its_creator_is_inherited() {
         below shared auth::cdrw,digest:bob:2jmj7l5rSw0yVb/vlWAYkK/YBwk=:cdrwa; below box world:anyone:c,auth::r; below blind world:anyone:c
         sed 's|\"root\"|\"acl\":\"world\",&|g' cells.json > world.json"
     ));
-    let is_open = "zk acl get /zk/a/vault/$NAME | grep -q world:anyone:cdrwa";
+    let is_open = "zk acl get /zk/a/vault/$NAME | grep -q world:anyone";
     let rows = [
         ("zk create /zk/a/own/a word; zk cat /zk/a/own/a; ZK_AUTH=digest:bob zk cat /zk/a/own/a", 1, "permission denied"),
         ("zk touch /zk/a/readable/a; ZK_AUTH= zk cat /zk/a/readable/a; ZK_AUTH= zk set /zk/a/readable/a 1", 1, "permission denied"),
@@ -101,4 +101,15 @@ async fn only_an_acl_that_is_known_and_admits_its_creator_is_inherited() {
     let rows =
         rows.iter().zip(&scripts).map(|((_, code, message), script)| (&**script, *code, *message));
     fleet.assert_all(&Vec::from_iter(rows));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_root_of_a_new_cell_follows_a_protected_parent() {
+    let fleet = Fleet::start().await;
+    let server = fleet.servers[0].address();
+    let acl = fleet.ok(&format!(
+        "{USERS}; zk create --acl auth::cdrwa /zk/a/zk > /dev/null
+        zk --config new.json cells add new {server} --root /zk/new > /dev/null; zk acl get /zk/a/zk/new"
+    ));
+    assert!(acl.contains("digest:ann") && !acl.contains("world"), "{acl}");
 }

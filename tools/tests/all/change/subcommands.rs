@@ -961,7 +961,7 @@ async fn show_prints_the_old_acl_if_only_the_acl_has_changed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_exclude_that_matches_nothing_stops_a_plan_that_deletes_or_overwrites() {
+async fn an_exclude_that_matches_nothing_stops_a_plan() {
     for write in [
         "touch /zk/b/copy/dir/order",
         "set /zk/b/copy/dir/leaf newer",
@@ -969,7 +969,8 @@ async fn an_exclude_that_matches_nothing_stops_a_plan_that_deletes_or_overwrites
     ] {
         let fleet = Fleet::start().await;
         let copy = "zk sync /zk/a/app /zk/b/copy --exclude none --yes";
-        fleet.assert_all(&[(copy, 0, "--exclude none matches nothing")]);
+        fleet.assert_all(&[(copy, 2, "--exclude none matches nothing")]);
+        fleet.ok("zk sync /zk/a/app /zk/b/copy --yes");
         fleet.ok(&format!("zk {write}; zk backup /zk/b/copy -o written.zst"));
         for command in ["zk sync /zk/a/app /zk/b/copy", "zk restore before.zst /zk/b/copy"] {
             fleet.assert_all(&[

@@ -7,7 +7,6 @@ use zkcells::internal::tree::Scope;
 use zkcells::internal::{MIRROR_SUFFIX, Rebase};
 use zkcells::tree::{Entry, ScanOptions};
 use zkcells::{Cells, Error, ErrorKind, Stat, ZkPath};
-use zkcells_change::rollout::{Edit, Plan};
 use zkcells_data::archive::makes_partial;
 use zkcells_data::sources::{Source, Subtree, compared_scope};
 
@@ -23,8 +22,8 @@ const WAIT: &str = "wait";
 
 /// Reports each of the `excludes` that matches no node of `source` or of the `targets`.
 ///
-/// It fails if the plan deletes or overwrites any node, because the user may have meant to protect that one. A dry run
-/// only warns.
+/// It fails if the plan has any edit, because the user may have meant to protect that node, or to keep it private. A
+/// dry run only says so.
 pub(crate) async fn check_excludes(
     planner: &mut Planner<'_>,
     source: &Location,
@@ -45,7 +44,7 @@ pub(crate) async fn check_excludes(
             continue;
         }
         let warning = matches_nothing(text, &live_roots, &subpath);
-        if !overwrites(planner.plan())? {
+        if planner.plan().is_empty() {
             print_message(warning);
         } else if confirm.dry_run {
             print_message(format!("{warning}; without --dry-run, this plan is refused"));
@@ -92,20 +91,6 @@ fn matches_nothing(text: &str, roots: &[ZkPath], subpath: &ZkPath) -> String {
     format!(
         "--exclude {text} matches nothing; excludes are relative to the top, so it means {meaning}"
     )
-}
-
-/// Whether `plan` deletes a node, or changes the data or the ACL of an existing one.
-fn overwrites(plan: &Plan) -> Result<bool, Error> {
-    for edit in plan.edits() {
-        let edit = edit?;
-        // A later ACL alone belongs to a new node.
-        if matches!(edit, Edit::Delete(_) | Edit::Set { .. } | Edit::SetAcl { .. })
-            && !edit.is_later_acl()
-        {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }
 
 fn below(root: &ZkPath, subpath: &ZkPath) -> ZkPath {

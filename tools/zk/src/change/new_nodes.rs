@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use zkcells::conn::plumbing::{Op, Reply, Request};
 use zkcells::internal::Backoff;
-use zkcells::internal::tree::is_shared;
 use zkcells::{Acl, Conn, CreateOptions, Error, MultiOp, Pending, ScopedConn, ZkPath};
 
 use crate::context::Context;
 use crate::copy_advice::name_source;
 use crate::exit::Stop;
 use crate::input::acl::parse_acl_without_file;
+use crate::term::names::cell_depth;
 
 /// The pauses between reads of a parent's ACL in an outage.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
@@ -38,7 +38,7 @@ impl NewAclArgs {
         dir: &ZkPath,
     ) -> Result<Arc<dyn Conn>, Stop> {
         let acl = acl_below(context, self.parse()?, dir).await?;
-        Ok(with_default_acl(context.conn.clone(), acl))
+        Ok(with_default_acl(context.conn.clone(), acl, cell_depth()))
     }
 
     /// Like [`conn_below`](Self::conn_below), for a subcommand that waits for its cell until `timeout`, if it has one.
@@ -70,7 +70,7 @@ impl NewAclArgs {
         };
         let outage = Duration::from_secs(start.elapsed().as_secs());
         *timeout = timeout.map(|timeout| timeout.saturating_sub(outage));
-        Ok(with_default_acl(context.conn.clone(), acl))
+        Ok(with_default_acl(context.conn.clone(), acl, cell_depth()))
     }
 }
 
@@ -94,21 +94,27 @@ async fn with_advice(context: &Context, mut err: Error) -> Error {
 }
 
 /// Returns `inner`, on which a create without an ACL gets `acl`, unless that is empty.
-pub(crate) fn with_default_acl(inner: Arc<dyn Conn>, acl: Vec<Acl>) -> Arc<dyn Conn> {
-    if acl.is_empty() { inner } else { Arc::new(DefaultAclConn { inner, acl }) }
+///
+/// It spares paths of up to `cell_depth` names, because all applications share the roots of cells.
+pub(crate) fn with_default_acl(
+    inner: Arc<dyn Conn>,
+    acl: Vec<Acl>,
+    cell_depth: usize,
+) -> Arc<dyn Conn> {
+    if acl.is_empty() { inner } else { Arc::new(DefaultAclConn { inner, acl, cell_depth }) }
 }
 
 #[derive(Debug)]
 struct DefaultAclConn {
     inner: Arc<dyn Conn>,
     acl: Vec<Acl>,
+    cell_depth: usize,
 }
 
 impl Conn for DefaultAclConn {
     fn call(&self, mut request: Request) -> Pending<Reply> {
-        // All applications share `/zk` and the roots of cells.
         let fill = |path: &ZkPath, options: &mut CreateOptions| {
-            if options.acl.is_empty() && !is_shared(path) {
+            if options.acl.is_empty() && path.components().count() > self.cell_depth {
                 options.acl.clone_from(&self.acl);
             }
         };

@@ -121,7 +121,7 @@ async fn hold(
     let parent = path.parent().unwrap_or_else(ZkPath::root);
     let acl = acl_below(context, options.acl.clone(), &parent).await;
     let acl = acl.map_err(|err| err.at(path))?;
-    let conn = with_default_acl(context.conn.clone(), acl);
+    let conn = with_default_acl(context.conn.clone(), acl, cell_depth());
     let created = if parents == Parents::Created {
         tree::create_all(&*conn, path, data, options).await
     } else {

@@ -14,6 +14,7 @@ use zkcells_ops::{
     reserve_stop, wait_for,
 };
 
+use crate::child::cells::give_cells;
 use crate::context::Context;
 use crate::exit::{FAILED, NOT_ACQUIRED, Stop};
 use crate::input::ensembles::{ProbeArgs, cells_named, check_names, target_of};
@@ -361,6 +362,7 @@ fn spawn(command: &[OsString], member: &MemberStatus) -> Result<Child, String> {
     let mut words = words_for(command, member).into_iter();
     let program = words.next().unwrap_or_default();
     let mut child = Command::new(resolve(&program));
+    give_cells(child.as_std_mut());
     child.args(words).envs(values_of(member).map(|(_, variable, value)| (variable, value)));
     child.stdout(Stdio::from(std::io::stderr()));
     child.spawn().map_err(|err| format!("{} cannot be run: {err}", program.to_string_lossy()))

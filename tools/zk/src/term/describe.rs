@@ -6,6 +6,7 @@ use zkcells::recipes::Owner;
 use zkcells::tree::{Aspects, Pair};
 use zkcells::{Stat, ZkPath};
 use zkcells_data::decode::Decoded;
+use zkcells_data::decode::is_terminal_control;
 use zkcells_data::inspect::item::Item;
 
 use super::output::{Colour, Output};
@@ -89,7 +90,7 @@ pub(crate) fn short_text(text: &str) -> String {
 
 /// Replaces control characters in text from other clients, which a terminal would interpret.
 pub(crate) fn printable(text: &str) -> String {
-    let is_unprintable = |c: char| c.is_control() || c == char::REPLACEMENT_CHARACTER;
+    let is_unprintable = |c: char| is_terminal_control(c) || c == char::REPLACEMENT_CHARACTER;
     text.replace(is_unprintable, "?")
 }
 

@@ -13,6 +13,8 @@ use zkcells::{
 };
 use zkcells_data::inspect::item::Item;
 
+use crate::change::NewAclArgs;
+use crate::change::new_nodes::with_default_acl;
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::new_file::file_error;
@@ -34,6 +36,7 @@ authentication, as file names.
 Examples:
   zk cells add prod zk1:2181,zk2:2181
   zk cells add kafka zk1:2281/kafka --tls-ca ca.pem --auth jaas:jaas.conf")]
+#[command(mut_arg("acl", |arg| arg.help("The ACL of the root, if it is created [default: open, or the ACL of a protected parent]")))]
 pub(super) struct AddArgs {
     /// The name of the cell, as in /zk/NAME
     name: String,
@@ -42,6 +45,8 @@ pub(super) struct AddArgs {
     /// The node on the servers that /zk/NAME stands for
     #[arg(long, value_name = "PATH")]
     root: Option<String>,
+    #[command(flatten)]
+    new_acl: NewAclArgs,
     /// The keys of the entry that come from global options.
     #[arg(skip)]
     pub(super) settings: Map<String, Value>,
@@ -82,7 +87,12 @@ pub(super) async fn run(
     let is_named_after_cell = root == top && !matches!(top_level, TopLevel::NoChroot);
     let is_ensemble_empty = cell.explain_missing_root(&top_level).is_none();
     if is_named_after_cell || is_ensemble_empty {
-        tree::ensure_path(&*conn, &root).await?;
+        if !exists(&*conn, &root).await? {
+            let mut rule = context.new_acls(&conn);
+            rule.stated = args.new_acl.parse()?;
+            let acl = rule.below(&*conn, &root).await?;
+            tree::ensure_path(&with_default_acl(conn.clone(), acl, 0), &root).await?;
+        }
     } else if !exists(&*conn, &root).await? {
         let missing = hosts.on_servers(&root);
         let servers = shell_quoted(hosts.without_chroot().to_string());
