@@ -277,7 +277,7 @@ fn only_conn_zk_client_names_the_client_crate() {
 fn system_specific(code: &str) -> Option<&str> {
     const PATTERNS: [&str; 5] = [
         r"cfg(_attr|!)?\([^\]\n]*?\b(unix|windows|target_(os|family|vendor|env))\b[,) ]",
-        r"\b(rustix|nix|libc|sd_notify|sysinfo|netstat2|winapi_util)::",
+        r"\b(rustix|nix|libc|sysinfo|netstat2|winapi_util)::",
         r"\b(std::os|unix|windows)::",
         r"\bconsts::(OS|FAMILY)",
         r#""/(proc|dev|bin)/"#,

@@ -4,6 +4,8 @@ mod limits;
 mod proxy_protocol;
 mod resuming;
 mod special_cells;
+#[cfg(target_os = "linux")]
+mod systemd;
 mod traffic;
 
 use std::process::Stdio;
