@@ -106,6 +106,21 @@ async fn tests_stop_and_start_members_by_http() {
     conn.create("/a", "", Mode::Persistent).await.unwrap();
 }
 
+#[test]
+fn a_server_with_a_command_can_reuse_the_port_of_the_previous_run() {
+    // The system gives no port of this range to other tests.
+    let is_free = |port: &u16| std::net::TcpListener::bind(("127.0.0.1", *port)).is_ok();
+    let mut rng = random("port");
+    let port = (0..100).map(|_| rng.u16(3000..9000)).find(is_free).unwrap().to_string();
+    for server in [&["test-server"][..], &["--server", "memory:", "gateway"]] {
+        for _ in 0..10 {
+            // Reading its standard error to the end would also wait for the server.
+            let status = zk().args(server).args(["--port", &port, "--", "true"]).status().unwrap();
+            assert!(status.success(), "{server:?}");
+        }
+    }
+}
+
 /// A file of this repository.
 fn file(name: &str) -> PathBuf {
     Path::new(env!("ZKCELLS_REPOSITORY")).join(name)

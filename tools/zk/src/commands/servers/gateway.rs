@@ -128,6 +128,12 @@ impl GatewayArgs {
         }
     }
 
+    /// Returns the TCP addresses that the options name.
+    pub(super) fn addresses(&self) -> Vec<SocketAddr> {
+        let ports = self.port.iter().map(|port| (self.protocol.address, port.number).into());
+        ports.chain(self.http).chain(self.metrics).chain(self.dns).collect()
+    }
+
     fn options(&self, cells: &Cells, root: Option<CellName>) -> GatewayBuilder {
         let protocol = &self.protocol;
         let cache = CacheOptions::default()

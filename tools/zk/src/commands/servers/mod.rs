@@ -10,14 +10,14 @@ mod ui;
 use std::ffi::OsString;
 use std::io;
 use std::io::{BufRead, BufReader, Write as _};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use tracing::{Level, warn};
 use zkcells::internal::telemetry;
-use zkcells::{CellName, Cells, Error, ErrorKind};
+use zkcells::{CellName, Cells, Error, ErrorKind, Moment};
 use zkcells_data::offline::OfflineOptions;
 use zkcells_os::process;
 use zkcells_os::process::Parent;
@@ -33,6 +33,9 @@ use crate::term::output::with_causes;
 
 /// How often `--exit-with-parent` checks that the parent process is alive.
 const PARENT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long a server with `--exit-with-parent` waits for its ports.
+const PORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 const LIMITS_HEADING: &str = "Limits";
 
@@ -134,6 +137,15 @@ impl ServerCommand {
         }
     }
 
+    /// Returns the TCP addresses that the options name.
+    fn addresses(&self) -> Vec<SocketAddr> {
+        match self {
+            Self::Gateway(args) => args.addresses(),
+            Self::Ui(args) => vec![args.http],
+            Self::TestServer(args) => args.addresses(),
+        }
+    }
+
     /// Returns the command that is run against the server; it may be empty.
     fn command(&self) -> &[OsString] {
         match self {
@@ -204,6 +216,9 @@ pub(crate) async fn run(
     // With --server, the only cell is served as `/`.
     let root = server.as_ref().map(|_| CellName::local());
     let served = async {
+        if args.exposure().exit_with_parent {
+            wait_for_ports(&args.addresses()).await;
+        }
         let served = match args {
             ServerCommand::Gateway(args) => gateway::run(args, cells()?, root, &mut stop).await,
             ServerCommand::Ui(args) => {
@@ -216,6 +231,19 @@ pub(crate) async fn run(
     tokio::select! {
         served = served => served,
         () = parent_exited => Ok(0),
+    }
+}
+
+/// Waits until no process listens at `addresses`, or for [`PORT_TIMEOUT`].
+///
+/// The server of the previous run outlives its parent until it notices that, so it may still have them.
+async fn wait_for_ports(addresses: &[SocketAddr]) {
+    let is_in_use = |address: &SocketAddr| {
+        TcpListener::bind(address).is_err_and(|err| err.kind() == io::ErrorKind::AddrInUse)
+    };
+    let deadline = Moment::after(PORT_TIMEOUT);
+    while addresses.iter().any(is_in_use) && !deadline.is_past() {
+        tokio::time::sleep(PARENT_POLL_INTERVAL / 10).await;
     }
 }
 

@@ -132,6 +132,12 @@ impl TestServerArgs {
         }
     }
 
+    /// Returns the TCP addresses that the options name.
+    pub(super) fn addresses(&self) -> Vec<SocketAddr> {
+        let ports = self.port.iter().chain(&self.secure_port);
+        ports.map(|port| (self.protocol.address, *port).into()).chain(self.control).collect()
+    }
+
     async fn options(&self, files: &OfflineOptions) -> Result<ServerBuilder, Error> {
         let more_ports: Vec<u16> = self.port.iter().skip(1).copied().collect();
         let tls = self.listen_tls.tls();

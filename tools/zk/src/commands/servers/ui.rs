@@ -27,7 +27,7 @@ Examples:
 pub(crate) struct UiArgs {
     /// Serve HTTP at this address; the port 0 picks a free one
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:8080")]
-    http: SocketAddr,
+    pub(super) http: SocketAddr,
     /// Allow writes, for everyone who can use --http
     #[arg(long)]
     write: bool,
