@@ -112,8 +112,17 @@ impl Index {
 
     /// Removes the nodes of `cell` that belong to another generation.
     pub(super) fn keep_generation(&mut self, cell: usize, generation: u32) {
+        self.retain(|source| source.cell != cell || source.generation == generation);
+    }
+
+    /// Removes all nodes of `cell`.
+    pub(super) fn remove_cell(&mut self, cell: usize) {
+        self.retain(|source| source.cell != cell);
+    }
+
+    fn retain(&mut self, keeps: impl Fn(&NameSource) -> bool) {
         self.0.retain(|_, sources| {
-            sources.retain(|source| source.cell != cell || source.generation == generation);
+            sources.retain(&keeps);
             !sources.is_empty()
         });
     }

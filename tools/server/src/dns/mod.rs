@@ -1,6 +1,7 @@
 //! Serves [zones](Zone) as DNS, over UDP and TCP. [`zkcells::naming`] describes their nodes.
 
 mod index;
+mod records;
 mod zone;
 
 use std::net::SocketAddr;
@@ -19,7 +20,8 @@ use tokio::net::{ToSocketAddrs, UdpSocket};
 use zkcells::Error;
 use zkcells_test_server::internal::socket::{self, listen_error};
 
-pub use self::zone::{Answer, Kind, Record, RecordData, Zone, ZoneOptions};
+pub use self::records::{Kind, Record, RecordData};
+pub use self::zone::{Answer, Zone, ZoneOptions};
 
 /// How long a TCP connection may be idle.
 const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);

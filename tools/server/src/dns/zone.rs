@@ -2,34 +2,30 @@
 //!
 //! One `TreeView` per cell keeps the index current. `Dns` and `zk pdns` provide the transport.
 
-use std::collections::HashSet;
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::RwLock;
-use tokio::task::JoinSet;
+use parking_lot::{Mutex, RwLock};
+use tokio::task::AbortHandle;
 use tokio::time::sleep;
 use tracing::{Level, warn};
 use zkcells::internal::naming::is_label;
 use zkcells::internal::{telemetry, wall_clock};
-use zkcells::naming::ServiceEntry;
 use zkcells::view::{Change, State, TreeView, ViewOptions};
-use zkcells::{Cells, Conn, Error, ErrorKind, Moment, Result, ZkPath};
+use zkcells::{CellName, Cells, Conn, Error, ErrorKind, Moment, Result, ZkPath};
 
-use super::index::{Index, UnreadableNames};
-
-/// The TTL in seconds of a record, unless its entry has one.
-const TTL: u32 = 5;
+use super::index::{Index, NameSource, UnreadableNames};
+use super::records::{ADDRESS_PREFIX, Entries, Kind, Record, RecordData, TTL, unify_ttls};
 
 /// A DNS zone whose records come from ZooKeeper nodes. Clones share their state.
 ///
 /// The zone follows its nodes in all cells, so a query needs no request to a server. Names are
 /// case-insensitive. The records of an answer are in random order.
 ///
-/// A name whose entries have only host names is a CNAME: each answer picks one host of the lowest priority.
-/// If some entries have addresses, A and AAAA answers have only those, because the zone resolves no host
-/// names. SRV answers have all entries.
+/// A and AAAA answers have the addresses of the entries with the lowest priority. If these entries have only host
+/// names, the name is a CNAME, and each answer picks one host. SRV answers have all entries. An entry without a host
+/// name gets a target in this zone that leads to its own port. The records of a set have the shortest of their TTLs.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -54,8 +50,33 @@ pub struct Zone(Arc<ZoneTasks>);
 /// Owns the views and update tasks of a zone. Dropping it aborts the tasks.
 struct ZoneTasks {
     shared: Arc<ZoneData>,
-    views: Vec<TreeView>,
-    _tasks: JoinSet<()>,
+    conn: Arc<dyn Conn>,
+    /// The path of the nodes, which may start with `/zk/*`.
+    root: String,
+    followed: Mutex<Vec<FollowedCell>>,
+}
+
+/// Where the nodes of a zone are in one cell.
+#[derive(PartialEq)]
+struct CellRoot {
+    path: ZkPath,
+    /// The cell to which `path` leads, if it is configured.
+    cell: Option<CellName>,
+}
+
+/// The view of one cell. Dropping it aborts its update task.
+struct FollowedCell {
+    /// Its key in [`ZoneNames::cells`].
+    key: usize,
+    root: CellRoot,
+    view: TreeView,
+    task: AbortHandle,
+}
+
+impl Drop for FollowedCell {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
 }
 
 /// Applies the changes of one cell. When it is dropped, as with its runtime, the entries of that cell begin to age.
@@ -122,30 +143,6 @@ impl ZoneOptions {
     }
 }
 
-/// The record type that a DNS query asks for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[expect(missing_docs, reason = "the types of DNS")]
-#[non_exhaustive]
-pub enum Kind {
-    A,
-    Aaaa,
-    Any,
-    Cname,
-    Ns,
-    Soa,
-    Srv,
-    Txt,
-    /// Any other type. There are no such records.
-    Other,
-}
-
-impl Kind {
-    /// Whether a query of this type asks for records of the type `other`.
-    fn includes(self, other: Kind) -> bool {
-        self == other || self == Kind::Any
-    }
-}
-
 /// The answer to a DNS query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -163,34 +160,19 @@ pub enum Answer {
     Unknown,
 }
 
-/// One record. Its name is the query name.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Record {
-    /// The TTL in seconds.
-    pub ttl: u32,
-    /// The value.
-    pub data: RecordData,
-}
-
-/// The value of a record. Names have no trailing dot.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-#[expect(missing_docs, reason = "the types of DNS")]
-#[non_exhaustive]
-pub enum RecordData {
-    A(Ipv4Addr),
-    Aaaa(Ipv6Addr),
-    Cname(String),
-    Ns(String),
-    Soa { server: String, contact: String, serial: u32, negative_ttl: u32 },
-    Srv { priority: u16, weight: u16, port: u16, target: String },
-    Txt(String),
+impl Answer {
+    /// Returns the answer for a name that exists.
+    fn of(records: Vec<Record>) -> Answer {
+        if records.is_empty() { Answer::NoRecords } else { Answer::Records(records) }
+    }
 }
 
 /// The index of all service names of the zone, merged over its cells.
 #[derive(Default)]
 struct ZoneNames {
-    cells: Vec<ZoneCell>,
+    cells: HashMap<usize, ZoneCell>,
+    /// No key is used twice, because the task of a removed cell may still apply a change.
+    next_key: usize,
     index: Index,
     /// The time of the last change, in seconds since 1970.
     serial: u32,
@@ -208,8 +190,8 @@ struct ZoneCell {
 }
 
 impl Zone {
-    /// A zone for `domain` from the nodes below `root`, such as `/zk/nyc/zkns`, or `/zk/*/zkns` for all cells
-    /// that are configured now. It reads them in tasks of the current Tokio runtime.
+    /// A zone for `domain` from the nodes below `root`, such as `/zk/nyc/zkns`, or `/zk/*/zkns` for all
+    /// `cells`. It reads them in tasks of the current Tokio runtime.
     ///
     /// # Errors
     ///
@@ -230,35 +212,61 @@ impl Zone {
             let error = Error::new("zone", &*domain, ErrorKind::BadArguments);
             return Err(error.with_detail("expected a domain such as zk.example"));
         }
-        let roots: Vec<ZkPath> = match root.strip_prefix("/zk/*") {
-            Some(rest) => {
-                let known = cells.known();
-                let roots = known.iter().map(|cell| ZkPath::new(format!("/zk/{cell}{rest}")));
-                roots.collect::<Result<_, _>>()
+        let zone = Zone(Arc::new(ZoneTasks {
+            shared: Arc::new(ZoneData { domain, options, names: RwLock::default() }),
+            conn: Arc::new(conn),
+            root: root.into(),
+            followed: Mutex::default(),
+        }));
+        zone.set_cells(cells)?;
+        Ok(zone)
+    }
+
+    /// Adds the names of new `cells`, and drops those of removed ones. Call it after the connection has switched to them.
+    ///
+    /// The other cells keep their entries, also while they are unreachable.
+    ///
+    /// # Errors
+    ///
+    /// `BadPath` if the root is invalid.
+    ///
+    /// # Panics
+    ///
+    /// Outside a Tokio runtime.
+    pub fn set_cells(&self, cells: &Cells) -> Result<()> {
+        let roots = roots_in(cells, &self.0.root).map_err(|err| err.with_op("zone"))?;
+        let mut followed = self.0.followed.lock();
+        let removed: Vec<_> = followed.extract_if(.., |it| !roots.contains(&it.root)).collect();
+        // New cells come first, so that no name is denied while it moves from one cell to another.
+        for root in roots {
+            if followed.iter().all(|it| it.root != root) {
+                followed.push(self.follow(root)?);
             }
-            None => ZkPath::new(root).map(|root| vec![root]),
         }
-        .map_err(|err| err.with_op("zone"))?;
-        let names = ZoneNames {
-            cells: roots.iter().map(|_| ZoneCell::default()).collect(),
-            ..ZoneNames::default()
-        };
-        let shared = Arc::new(ZoneData { domain, options, names: RwLock::new(names) });
-        let conn: Arc<dyn Conn> = Arc::new(conn);
-        let mut views = Vec::new();
-        let mut tasks = JoinSet::new();
-        for (cell, root) in roots.into_iter().enumerate() {
-            let view = TreeView::new(conn.clone(), &root, ViewOptions::default())?;
-            let mut changes = view.changes();
-            let follower = CellFollower { shared: shared.clone(), cell, root, view: view.clone() };
-            tasks.spawn(async move {
-                while let Some(change) = changes.next().await {
-                    follower.apply(change);
-                }
-            });
-            views.push(view);
+        let mut names = self.0.shared.names.write();
+        for cell in &removed {
+            names.cells.remove(&cell.key);
+            names.index.remove_cell(cell.key);
         }
-        Ok(Zone(Arc::new(ZoneTasks { shared, views, _tasks: tasks })))
+        // A task that is dropped takes this lock.
+        drop(names);
+        Ok(())
+    }
+
+    /// Starts to read the nodes of one cell.
+    fn follow(&self, root: CellRoot) -> Result<FollowedCell> {
+        let shared = self.0.shared.clone();
+        let view = TreeView::new(self.0.conn.clone(), &root.path, ViewOptions::default())?;
+        let key = shared.names.write().add_cell();
+        let mut changes = view.changes();
+        let follower =
+            CellFollower { shared, cell: key, root: root.path.clone(), view: view.clone() };
+        let task = tokio::spawn(async move {
+            while let Some(change) = changes.next().await {
+                follower.apply(change);
+            }
+        });
+        Ok(FollowedCell { key, root, view, task: task.abort_handle() })
     }
 
     /// Its domain, in lower case.
@@ -270,10 +278,12 @@ impl Zone {
     ///
     /// It does not wait for a cell that rejects the credentials or fails the requests.
     pub async fn ready(&self) {
-        for (cell, view) in self.0.views.iter().enumerate() {
+        let views: Vec<_> =
+            self.0.followed.lock().iter().map(|it| (it.key, it.view.clone())).collect();
+        for (key, view) in views {
             // The index lags behind its view, so wait for it, too. A view that has failed is not waited for.
             while (view.ready().await.is_ok() || matches!(view.state(), State::Partial(_)))
-                && self.0.shared.names.read().cells[cell].seen.is_none()
+                && self.0.shared.names.read().cells.get(&key).is_some_and(|it| it.seen.is_none())
             {
                 sleep(Duration::from_millis(1)).await;
             }
@@ -291,25 +301,69 @@ impl Zone {
     }
 }
 
+/// Returns the paths for which `root` stands in `cells`.
+fn roots_in(cells: &Cells, root: &str) -> Result<Vec<CellRoot>> {
+    let known = cells.known();
+    let paths = match root.strip_prefix("/zk/*") {
+        Some(rest) => known.iter().map(|cell| format!("/zk/{cell}{rest}")).collect(),
+        None => vec![root.to_owned()],
+    };
+    let roots = paths.into_iter().map(|path| {
+        let path = ZkPath::new(path)?;
+        let cell = Cells::cell_of(&path).and_then(|cell| cells.resolve(&cell));
+        Ok(CellRoot { path, cell: cell.ok().filter(|cell| known.contains(cell)) })
+    });
+    roots.collect()
+}
+
+impl ZoneNames {
+    /// Adds a cell that has not been read yet, and returns its key.
+    fn add_cell(&mut self) -> usize {
+        self.next_key += 1;
+        self.cells.insert(self.next_key, ZoneCell::default());
+        self.next_key
+    }
+
+    /// Returns the nodes that make up the name `key`, from cells whose entries are at most `max_stale` old.
+    fn sources<'a>(
+        &'a self,
+        key: &'a str,
+        max_stale: Duration,
+    ) -> impl Iterator<Item = &'a NameSource> + Clone {
+        self.index.get(key).filter(move |source| {
+            let cell = self.cells.get(&source.cell);
+            cell.is_some_and(|cell| {
+                cell.is_usable(max_stale) && !cell.unreadable.outranks(key, source)
+            })
+        })
+    }
+}
+
+impl ZoneCell {
+    fn is_usable(&self, max_stale: Duration) -> bool {
+        self.seen.is_some_and(|seen| self.is_live || seen.elapsed() <= max_stale)
+    }
+}
+
 impl ZoneData {
     fn apply(&self, cell: usize, root: &ZkPath, view: &TreeView, change: Change) {
         let names = &mut *self.names.write();
+        let Some(known) = names.cells.get_mut(&cell) else { return };
         names.serial = u32::try_from(wall_clock().as_secs()).unwrap_or_default();
         match change {
-            Change::Reset(_) => names.cells[cell].generation += 1,
+            Change::Reset(_) => known.generation += 1,
             Change::Created(path, node) | Change::Updated(path, node) => {
-                names.index.set(cell, names.cells[cell].generation, root, &path, &node);
+                names.index.set(cell, known.generation, root, &path, &node);
             }
             Change::Deleted(path) => {
                 names.index.remove(cell, root, &path);
                 // A revoked permission first shows as a deletion, and only later in the state. Meanwhile, a node with a
                 // shorter path must not take over the DNS name.
                 if view.unreadable().iter().any(|unreadable| path.is_in(unreadable)) {
-                    names.cells[cell].unreadable.add(root, &path);
+                    known.unreadable.add(root, &path);
                 }
             }
             Change::State(_, state) => {
-                let known = &mut names.cells[cell];
                 let is_live = matches!(state, State::Live | State::Partial(_));
                 // If the view was already down, `seen` stays, so that its entries keep aging.
                 if is_live || known.is_live {
@@ -361,30 +415,27 @@ impl ZoneData {
         let key = labels.join(".");
         let names = self.names.read();
         let max_stale = self.options.max_stale;
-        let is_usable = |cell: &ZoneCell| match cell.seen {
-            Some(seen) => cell.is_live || seen.elapsed() <= max_stale,
-            None => false,
-        };
-        let may_be_unreadable = names.cells.iter().any(|cell| cell.unreadable.contains(&key));
+        let (first_label, parent) = key.split_once('.').unwrap_or((&key, ""));
+        // The target of an SRV record goes before any node, which could otherwise take the clients of its parent.
+        if service_labels.is_empty()
+            && first_label.starts_with(ADDRESS_PREFIX)
+            && let Some(records) =
+                Entries::of(names.sources(parent, max_stale)).target_records(first_label, kind)
+        {
+            return Answer::of(records);
+        }
+        let may_be_unreadable = names.cells.values().any(|cell| cell.unreadable.contains(&key));
         // Resolvers cache a negative answer, so a name is denied only if no cell can have it.
-        let not_found = if !may_be_unreadable && names.cells.iter().all(is_usable) {
-            Answer::NoName
-        } else {
-            Answer::Unknown
-        };
-        let sources = names.index.get(&key);
-        let sources = sources.filter(|source| is_usable(&names.cells[source.cell]));
-        let sources =
-            sources.filter(|source| !names.cells[source.cell].unreadable.outranks(&key, source));
-        if !is_apex && sources.clone().next().is_none() {
+        let not_found =
+            if !may_be_unreadable && names.cells.values().all(|it| it.is_usable(max_stale)) {
+                Answer::NoName
+            } else {
+                Answer::Unknown
+            };
+        if !is_apex && names.sources(&key, max_stale).next().is_none() {
             return not_found;
         }
-        let entries: Vec<NamedEntry<'_>> = sources
-            .flat_map(|source| {
-                let member = source.member.as_deref();
-                source.entries.iter().map(move |entry| NamedEntry { member, entry })
-            })
-            .collect();
+        let entries = Entries::of(names.sources(&key, max_stale));
         if may_be_unreadable && !is_apex && entries.is_empty() {
             return Answer::Unknown;
         }
@@ -397,27 +448,26 @@ impl ZoneData {
                         records.push(Record { ttl: TTL, data });
                     }
                 } else if !matches!(kind, Kind::Soa | Kind::Ns)
-                    && let Some(entry) = choose_alias(entries.iter().map(|it| it.entry))
+                    && let Some(alias) = entries.alias()
                 {
-                    // DNS allows no other records alongside a CNAME.
-                    let alias = record_of(entry, RecordData::Cname(entry.host.clone()));
                     return Answer::Records(vec![alias]);
                 }
-                records.extend(entries.iter().flat_map(|it| it.host_records(kind)));
+                records.extend(entries.host_records(kind));
             }
             // `_tcp.api` exists, but only names below it have records.
-            ["_tcp" | "_udp"] if entries.iter().any(|it| !it.entry.ports.is_empty()) => {}
+            ["_tcp" | "_udp"] if entries.iter().any(|entry| !entry.ports.is_empty()) => {}
             [port, ref protocol @ ..] if matches!(protocol, [] | ["_tcp" | "_udp"]) => {
-                if entries.iter().all(|it| it.entry.port(port).is_none()) {
+                if entries.iter().all(|entry| entry.port(port).is_none()) {
                     return not_found;
                 }
                 if kind.includes(Kind::Srv) {
-                    records.extend(entries.iter().filter_map(|it| it.srv_record(port, &base)));
+                    records.extend(entries.srv_records(port, &base));
                 }
             }
             _ => return not_found,
         }
         drop(names);
+        unify_ttls(&mut records);
         // Instances on one host have the same address.
         let mut seen = HashSet::new();
         records.retain(|record| seen.insert(record.data.clone()));
@@ -426,63 +476,8 @@ impl ZoneData {
         if is_apex && service_labels.is_empty() && kind.includes(Kind::Soa) {
             records.insert(0, self.soa());
         }
-        if records.is_empty() { Answer::NoRecords } else { Answer::Records(records) }
+        Answer::of(records)
     }
-}
-
-/// An entry of the name in a query.
-struct NamedEntry<'a> {
-    /// The labels that lead from that name to the entry's node, if the node is a member of the name.
-    member: Option<&'a str>,
-    entry: &'a ServiceEntry,
-}
-
-impl NamedEntry<'_> {
-    /// Returns the A, AAAA and TXT records that a query for `kind` asks for.
-    fn host_records(&self, kind: Kind) -> impl Iterator<Item = Record> {
-        let entry = self.entry;
-        let a = entry.ipv4.filter(|_| kind.includes(Kind::A)).map(RecordData::A);
-        let aaaa = entry.ipv6.filter(|_| kind.includes(Kind::Aaaa)).map(RecordData::Aaaa);
-        let texts = entry.txt.iter().filter(move |_| kind.includes(Kind::Txt));
-        let all = a.into_iter().chain(aaaa).chain(texts.cloned().map(RecordData::Txt));
-        all.map(move |data| record_of(entry, data))
-    }
-
-    /// Returns the SRV record for `port_name`, if the entry has that port. `base` is the name without service labels.
-    fn srv_record(&self, port_name: &str, base: &str) -> Option<Record> {
-        let entry = self.entry;
-        let port = entry.port(port_name)?;
-        // A target must be a name, so an entry that has only addresses points back into this zone.
-        let target = match self.member {
-            _ if !entry.host.is_empty() => entry.host.clone(),
-            Some(member) if member.split('.').all(is_label) => format!("{member}.{base}"),
-            _ => base.to_owned(),
-        };
-        let data = RecordData::Srv { priority: entry.priority, weight: entry.weight, port, target };
-        Some(record_of(entry, data))
-    }
-}
-
-fn record_of(entry: &ServiceEntry, data: RecordData) -> Record {
-    Record { ttl: entry.ttl.unwrap_or(TTL), data }
-}
-
-/// Returns the target of a CNAME, if all `entries` have only a host name: a random one of the lowest priority.
-///
-/// DNS allows only one CNAME for a name.
-fn choose_alias<'a>(
-    entries: impl Iterator<Item = &'a ServiceEntry> + Clone,
-) -> Option<&'a ServiceEntry> {
-    let is_only_host = |entry: &ServiceEntry| {
-        !entry.host.is_empty()
-            && entry.ipv4.is_none()
-            && entry.ipv6.is_none()
-            && entry.txt.is_empty()
-    };
-    if !entries.clone().all(is_only_host) {
-        return None;
-    }
-    entries.min_by_key(|entry| (entry.priority, fastrand::u32(..)))
 }
 
 #[cfg(test)]
@@ -504,7 +499,8 @@ mod tests {
 
         // Replays the changes up to the moment before `State::Partial`.
         let root = ZkPath::root().child("ns");
-        let apply = |change| zone.0.shared.apply(0, &root, &zone.0.views[0], change);
+        let cell = &zone.0.followed.lock()[0];
+        let apply = |change| zone.0.shared.apply(cell.key, &root, &cell.view, change);
         apply(Change::State(root.clone(), State::Live));
         let node = Node { data: "".into(), stat: Default::default() };
         for (parent, expected) in [("test", Answer::NoRecords), ("prod", Answer::Unknown)] {

@@ -18,6 +18,7 @@ use zkcells_testkit::proxy::FaultProxy;
 
 use crate::support::random::{random, rounds};
 use crate::support::servers::{addrs, nyc};
+use crate::support::table::Table;
 use crate::support::{soon, until};
 
 /// A tree with two cells in memory.
@@ -168,16 +169,21 @@ fn query(name: &str, kind: RecordType) -> Message {
 #[tokio::test]
 async fn the_names_of_a_gateway_follow_a_reload() {
     let dir = tempfile::TempDir::new().unwrap();
-    let configure = async |tree: &str| {
+    let server = async |tree: &str| {
         let server = zkcells_test_server::Server::memory().with_tree(tree).unwrap();
-        let server = server.bind("127.0.0.1:0").await.unwrap();
-        let config = serde_json::json!({ "nyc": server.connect_string() });
-        std::fs::write(dir.path().join("cells"), config.to_string()).unwrap();
-        server
+        server.bind("127.0.0.1:0").await.unwrap()
     };
-    let _old = configure(r#"{"/zk/nyc/ns/old": ""}"#).await;
+    let old = server(r#"{"/zk/nyc/ns/old": ""}"#).await;
+    let new = server(r#"{"/zk/nyc/ns/new": "", "/zk/sjc/ns/added": ""}"#).await;
+    let configure = |cells: &[&str], server: &zkcells_test_server::Server| {
+        let config: serde_json::Value =
+            cells.iter().map(|it| (*it, server.connect_string())).collect();
+        std::fs::write(dir.path().join("cells"), config.to_string()).unwrap();
+    };
+    configure(&["nyc"], &old);
     let mut command = Command::new(env!("CARGO_BIN_EXE_zk"));
-    let arguments = "--config cells gateway --port 0 --dns 127.0.0.1:0 --dns-zone zk=/zk/nyc/ns";
+    let arguments = "--config cells gateway --port 0 --dns 127.0.0.1:0 \
+                     --dns-zone nyc=/zk/nyc/ns --dns-zone all=/zk/*/ns";
     command.env_clear().current_dir(&dir).args(arguments.split(' ')).stderr(Stdio::null());
     let mut gateway = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
     let mut lines = BufReader::new(gateway.stdout.take().unwrap()).lines();
@@ -185,16 +191,110 @@ async fn the_names_of_a_gateway_follow_a_reload() {
     let line = lines.next_line().await.unwrap().unwrap();
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     socket.connect(line.strip_prefix("dns on ").unwrap()).await.unwrap();
-    let exists = async |name: &str| {
+    let gets = async |name: &str, code: ResponseCode| {
         socket.send(&query(name, RecordType::A).to_vec().unwrap()).await.unwrap();
         let mut reply = [0; 4096];
         let length = socket.recv(&mut reply).await.unwrap();
-        Message::from_vec(&reply[..length]).unwrap().metadata.response_code == ResponseCode::NoError
+        Message::from_vec(&reply[..length]).unwrap().metadata.response_code == code
     };
-    until("the old name", || exists("old.zk.")).await;
-    let _new = configure(r#"{"/zk/nyc/ns/new": ""}"#).await;
-    crate::support::command::signal(gateway.id().unwrap(), "-HUP");
-    until("the new name", || exists("new.zk.")).await;
+    let reload = |cells: &[&str]| {
+        configure(cells, &new);
+        crate::support::command::signal(gateway.id().unwrap(), "-HUP");
+    };
+    until("the old name", || gets("old.nyc.", ResponseCode::NoError)).await;
+    reload(&["nyc"]);
+    until("the new name", || gets("new.nyc.", ResponseCode::NoError)).await;
+    until("the new name in all cells", || gets("new.all.", ResponseCode::NoError)).await;
+    reload(&["sjc"]);
+    until("the added cell", || gets("added.all.", ResponseCode::NoError)).await;
+    until("the removed cell", || gets("new.all.", ResponseCode::NXDomain)).await;
+    until("the zone of the removed cell", || gets("new.nyc.", ResponseCode::ServFail)).await;
+    reload(&["nyc", "sjc"]);
+    until("the restored cell", || gets("new.nyc.", ResponseCode::NoError)).await;
+}
+
+/// Returns the addresses and ports to which the SRV records of `_http.api.zk` lead.
+fn endpoints(zone: &Zone) -> BTreeSet<String> {
+    let mut all = BTreeSet::new();
+    for record in data(zone, "_http.api.zk", Kind::Srv) {
+        let RecordData::Srv { port, target, .. } = record else { panic!("{record:?}") };
+        for address in data(zone, &target, Kind::Any) {
+            match address {
+                RecordData::A(ip) => all.insert(format!("{ip}:{port}")),
+                RecordData::Aaaa(ip) => all.insert(format!("[{ip}]:{port}")),
+                other => panic!("{target} has {other:?}"),
+            };
+        }
+    }
+    all
+}
+
+/// A zone `zk` with `nodes`. Those below `api` are its members.
+async fn zone_of(nodes: Vec<(&str, Vec<ServiceEntry>)>) -> Zone {
+    let (conn, cells) = memory();
+    for (path, entries) in nodes {
+        let mode = if path.contains("/api/") { Mode::Ephemeral } else { Mode::Persistent };
+        let data = Service::from(entries).to_json();
+        zkcells::tree::create_all(&conn, path, data, mode).await.unwrap();
+    }
+    let zone = Zone::new(conn, &cells, "zk", "/zk/*/ns", ZoneOptions::default()).unwrap();
+    soon("the names", zone.ready()).await;
+    zone
+}
+
+fn standby(mut entry: ServiceEntry) -> ServiceEntry {
+    entry.priority = 1;
+    entry
+}
+
+#[tokio::test]
+async fn no_srv_record_leads_to_the_port_of_another_address() {
+    let first = || vec![ip("10.0.0.1").with_port("_http", 80)];
+    let second = || ip("::2").with_port("_http", 81);
+    let mut table = Table::default();
+    for (one, other, entry) in [
+        ("/zk/nyc/ns/api", "/zk/nyc/ns/api/member", second()),
+        ("/zk/nyc/ns/api", "/zk/sjc/ns/api", second()),
+        ("/zk/nyc/ns/api", "/zk/sjc/ns/api", standby(second())),
+        ("/zk/nyc/ns/api/1", "/zk/sjc/ns/api/1", second()),
+    ] {
+        let zone = zone_of(vec![(one, first()), (other, vec![entry])]).await;
+        let expected = BTreeSet::from(["10.0.0.1:80".into(), "[::2]:81".into()]);
+        table.check((one, other), endpoints(&zone), expected);
+    }
+    let portless = ("/zk/nyc/ns/api/member", vec![ip("10.0.0.2")]);
+    let zone = zone_of(vec![("/zk/nyc/ns/api", first()), portless]).await;
+    table.check("no port", endpoints(&zone), BTreeSet::from(["10.0.0.1:80".into()]));
+}
+
+#[tokio::test]
+async fn addresses_leave_out_a_standby() {
+    let spares = || vec![standby(ip("10.0.0.2")), standby(ip("::2"))];
+    let zone = zone_of(vec![
+        ("/zk/nyc/ns/api", vec![ip("10.0.0.1")]),
+        ("/zk/sjc/ns/api", spares()),
+        ("/zk/nyc/ns/db", vec![ServiceEntry::host("db.example")]),
+        ("/zk/sjc/ns/db", spares()),
+        ("/zk/sjc/ns/alone", spares()),
+    ])
+    .await;
+    assert_eq!(data(&zone, "api.zk", Kind::Any), [RecordData::A([10, 0, 0, 1].into())]);
+    assert_eq!(data(&zone, "db.zk", Kind::A), [RecordData::Cname("db.example".into())]);
+    assert_eq!(data(&zone, "alone.zk", Kind::Any).len(), 2);
+}
+
+#[tokio::test]
+async fn the_records_of_a_set_have_its_shortest_ttl() {
+    let entries = [("10.0.0.1", 60), ("10.0.0.2", 7)].map(|(address, ttl)| {
+        let mut entry = ip(address).with_port("_http", 80 + ttl);
+        entry.ttl = Some(ttl.into());
+        entry
+    });
+    let zone = zone_of(vec![("/zk/nyc/ns/api", entries.into())]).await;
+    for (name, kind) in [("api.zk", Kind::A), ("_http.api.zk", Kind::Srv)] {
+        let Answer::Records(records) = zone.answer(name, kind) else { panic!("{name}") };
+        assert_eq!(records.iter().map(|it| it.ttl).collect::<Vec<_>>(), [7, 7], "{name}");
+    }
 }
 
 #[tokio::test]

@@ -1,6 +1,5 @@
 //! `zk dns`: lists, edits, resolves and registers service records; see `naming`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::process::Command;
 use std::time::Duration;
@@ -39,8 +38,7 @@ properties:
   web2.example,_http=8080,priority=1,weight=5,ttl=60
   10.0.0.2,txt=spare
 
-A host name may be served as a CNAME, so it cannot have txt. The IP addresses of `set`
-share one SRV target, so they need the same ports, priority and weight.
+A host name may be served as a CNAME, so it cannot have txt.
 
 `zk gateway --dns` and `zk pdns` answer DNS queries for these names.")]
 pub(crate) enum DnsCommand {
@@ -143,21 +141,11 @@ fn parse_entry(text: &str) -> Result<ServiceEntry, String> {
 
 /// Fails if DNS cannot serve the `entries` of one node as they are written.
 fn check_servable(entries: &[ServiceEntry]) -> Result<(), &'static str> {
-    let mut services: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-    for entry in entries.iter().filter(|it| it.ipv4.is_some() || it.ipv6.is_some()) {
-        let ports = entry.ports.iter().map(|port| (port, entry.priority, entry.weight));
-        services.entry((entry.ipv4, entry.ipv6)).or_default().extend(ports);
-    }
-    let is_alias = services.is_empty() && entries.iter().any(|it| !it.host.is_empty());
+    let has_address = entries.iter().any(|it| it.ipv4.is_some() || it.ipv6.is_some());
+    let is_alias = !has_address && entries.iter().any(|it| !it.host.is_empty());
     if is_alias && entries.iter().any(|it| !it.txt.is_empty()) {
         return Err(
             "a host name is served as a CNAME, which allows no txt beside it; use an IP address",
-        );
-    }
-    if BTreeSet::from_iter(services.values()).len() > 1 {
-        return Err(
-            "its IP addresses share one SRV target, so they need the same ports, priority and weight; \
-                    use host names, or register each address with zk dns register",
         );
     }
     Ok(())

@@ -201,7 +201,8 @@ pub(super) async fn run(
         lines += &format!("metrics on {address}\n");
     }
     let dns_tree = Arc::new(MetaConn::new(cells.clone()));
-    let dns = match args.dns {
+    let mut zones: Vec<Zone> = Vec::new();
+    let _dns = match args.dns {
         None => None,
         Some(address) => {
             let conn: Arc<dyn Conn> = if is_single_ensemble {
@@ -209,11 +210,10 @@ pub(super) async fn run(
             } else {
                 dns_tree.clone()
             };
-            let zones = args.dns_zone.iter().map(|(domain, path)| {
-                Zone::new(conn.clone(), &cells, domain, path, ZoneOptions::default())
-            });
-            let zones: Vec<Zone> = zones.collect::<Result<_, _>>()?;
-            let dns = Dns::bind(address, zones).await.map_err(at(address))?;
+            for (domain, path) in &args.dns_zone {
+                zones.push(Zone::new(conn.clone(), &cells, domain, path, ZoneOptions::default())?);
+            }
+            let dns = Dns::bind(address, zones.clone()).await.map_err(at(address))?;
             lines += &format!("dns on {}\n", dns.address());
             Some(dns)
         }
@@ -239,9 +239,8 @@ pub(super) async fn run(
             () = &mut check => {}
             _ = hangups.recv() => {
                 reload(&gateway);
-                if dns.is_some() {
-                    // Cannot fail: the reload of the gateway has made the same check.
-                    let _ = dns_tree.replace(gateway.cells());
+                if let Err(err) = reload_zones(&dns_tree, &zones, &gateway.cells()) {
+                    log_problem("DNS has not followed the reload", &err);
                 }
             }
             () = stop.recv() => break,
@@ -269,8 +268,17 @@ fn reload(gateway: &Gateway) {
                 move || info!(target: "zkcells::serve", cell_ports, "reloaded"),
             );
         }
-        Err(err) => log_problem("reload failed; the old settings of that file stay", &err),
+        Err(err) => log_problem("reload failed", &err),
     }
+}
+
+/// Makes `zones`, which read `tree`, serve the names of `cells`.
+fn reload_zones(tree: &MetaConn, zones: &[Zone], cells: &Cells) -> Result<(), Error> {
+    if zones.is_empty() {
+        return Ok(());
+    }
+    tree.replace(cells.clone())?;
+    zones.iter().try_for_each(|zone| zone.set_cells(cells))
 }
 
 /// Sends `state` to systemd. Does nothing if systemd did not start this process.
