@@ -10,7 +10,7 @@ use std::sync::Arc;
 pub(crate) const CONFIG: &str = "/zookeeper/config";
 
 /// A path that servers reject as invalid.
-const INVALID: &str = ".";
+pub(crate) const INVALID: &str = ".";
 
 /// Where clients see the root of a cell, and where its servers store it. `/` is written as the empty string.
 pub(crate) struct Mount {
@@ -89,7 +89,7 @@ impl Mount {
 }
 
 /// Returns what follows `root` in `path`, if `path` is `root` or below it.
-fn below<'a>(root: &str, path: &'a str) -> Option<&'a str> {
+pub(crate) fn below<'a>(root: &str, path: &'a str) -> Option<&'a str> {
     path.strip_prefix(root).filter(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 

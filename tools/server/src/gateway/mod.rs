@@ -183,7 +183,7 @@ impl Gateway {
     /// Opens a cell port at `address`, where `/` is the root of `cell`. Returns the address.
     ///
     /// A cell port relays each client's own session, so SASL works, and each client costs the cell a
-    /// connection. It has no cache.
+    /// connection. It has no cache. Creating `/zk/<cell>` or `/zk/local` there fails with `BadArguments`.
     ///
     /// # Errors
     ///

@@ -1,6 +1,7 @@
 //! Running a gateway: its limits, its health checks, its shutdown, and cells that are secured or read-only.
 
 mod limits;
+mod prefixes;
 mod proxy_protocol;
 mod resuming;
 mod special_cells;

@@ -134,8 +134,11 @@ pub(super) async fn serve(
     if let Some(auditor) = &mut auditor {
         auditor.set_cell(upstream.config.name.clone(), Some(upstream.in_tree.clone()));
     }
+    let mut translation = Translation::new(upstream.clone(), upstream.as_root.clone());
+    // A gateway to one ensemble has no read port, and its tree may well have cells in `/zk`.
+    translation.refuses_prefix = core.options.root.is_none();
     let mut connection = CellPortConnection {
-        translation: Translation::new(upstream.clone(), upstream.as_root.clone()),
+        translation,
         relay: Relay::new(auditor),
         has_who_am_i: link.has_who_am_i,
         link: LinkEnd::new(link, permit),
@@ -322,22 +325,14 @@ impl CellPortConnection {
     }
 
     fn send(&mut self, mut request: Request, purpose: PortPurpose, now: Moment) {
-        self.warn_of_prefix(&request);
         let paths = self.translation.outbound(&mut request);
-        self.relay.send(request, paths, purpose, now);
-    }
-
-    /// Logs a write with a path of the read port. A lock there would not exclude the clients that leave the prefix out.
-    fn warn_of_prefix(&self, request: &Request) {
-        let upstream = &self.translation.upstream;
+        // The reply to such a write cannot say what is wrong with it.
         if request.is_transaction()
-            && let Some(path) = request.path()
-            && let Some((_, rest)) = upstream.in_tree.split(path)
+            && let Some(prefix) = paths.iter().find_map(|path| self.translation.prefix_of(path))
         {
-            self.core
-                .request_log
-                .prefixed_write(self.peer.address, &path[..path.len() - rest.len()]);
+            self.core.request_log.prefixed_write(self.peer.address, prefix);
         }
+        self.relay.send(request, paths, purpose, now);
     }
 
     fn receive(&mut self, incoming: Incoming<PortPurpose>) -> io::Result<()> {

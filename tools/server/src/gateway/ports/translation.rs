@@ -13,7 +13,7 @@ use zkcells_wire::rules::{create_flags, digest_id};
 use zkcells_wire::{Acl, ErrorCode, OpCode, Request, Response, raw};
 
 use crate::gateway::upstream::cell::Upstream;
-use crate::mount::{CONFIG, Mount};
+use crate::mount::{CONFIG, INVALID, Mount, below};
 
 /// How many `digest` identities of a client are remembered for ACLs.
 const MAX_IDENTITIES: usize = 16;
@@ -37,11 +37,22 @@ pub(super) struct Translation {
     /// The `digest` identities of the client. `None` once it has an identity that the gateway cannot name.
     identities: Option<Vec<String>>,
     pub(super) sasl: SaslIdentity,
+    /// Whether the client may not create [the cell's path on the read port](Self::prefix_of).
+    pub(super) refuses_prefix: bool,
 }
 
 impl Translation {
     pub(super) fn new(upstream: Arc<Upstream>, mount: Arc<Mount>) -> Self {
-        Translation { upstream, mount, identities: Some(Vec::new()), sasl: SaslIdentity::None }
+        let identities = Some(Vec::new());
+        Translation { upstream, mount, identities, sasl: SaslIdentity::None, refuses_prefix: false }
+    }
+
+    /// Returns `/zk/<cell>` or `/zk/local` if `path` starts with it, although the client has to leave it out.
+    ///
+    /// A lock below it would not exclude the clients that leave it out.
+    pub(super) fn prefix_of(&self, path: &str) -> Option<&str> {
+        let prefixes = [self.upstream.in_tree.root(), "/zk/local"];
+        prefixes.into_iter().find(|prefix| self.refuses_prefix && below(prefix, path).is_some())
     }
 
     /// Prepares `request` for the servers. Returns the client's paths, which the reply needs.
@@ -80,8 +91,12 @@ impl Translation {
             | Request::CreateContainer { path, acl, flags, .. }
             | Request::CreateTtl { path, acl, flags, .. } => {
                 self.sanitize_acl(acl);
-                let on_server =
-                    create_flags::is_sequential(*flags).then(|| self.mount.prefix_to_server(path));
+                let on_server = if create_flags::is_sequential(*flags) {
+                    Some(self.mount.prefix_to_server(path))
+                } else {
+                    // The servers reply `BadArguments` in request order, and fail a whole multi.
+                    (self.prefix_of(path) == Some(path.as_str())).then(|| INVALID.into())
+                };
                 (path, on_server)
             }
             Request::SetAcl { path, acl, .. } => {
