@@ -166,7 +166,7 @@ impl GatewayBuilder {
         self
     }
 
-    /// Keeps no statistics for `GET /v1/top`, which shows the paths of all clients to the users of the HTTP port.
+    /// Keeps no statistics for `GET /v1/top`, which shows all clients to the users of the HTTP port.
     ///
     /// It also turns off `GET /v1/traffic`, which shows the clients of a cell's servers.
     pub fn without_top(mut self) -> Self {

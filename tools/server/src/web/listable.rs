@@ -1,7 +1,7 @@
 //! Finds the paths that an unauthenticated client could not discover by listing their ancestors.
 //!
-//! ACLs are not inherited, and watch events name nodes below unreadable nodes. So the streams check each path.
-//! The check sees the ancestors as they are when the event is sent, up to a moment after the change.
+//! ACLs are not inherited, and watch events name nodes below unreadable nodes. So do the requests of other clients.
+//! The check sees the ancestors as they are when a path is sent, up to a moment after the event or request.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -24,6 +24,7 @@ pub(crate) mod site;
 mod slots;
 mod sources;
 mod streams;
+mod top;
 mod traffic;
 mod writer;
 mod writes;
@@ -47,7 +48,6 @@ use zkcells_test_server::internal::{AllowedHosts, Service, check_host};
 
 use self::site::Site;
 use self::slots::Slots;
-use crate::top::{TopOrder, TopReport};
 
 /// The maximum number of paths in one request, of results in one cell, and of nodes that `/v1/who` searches.
 const MAX_PATHS: usize = 1000;
@@ -148,7 +148,7 @@ pub(crate) fn routes(site: Arc<Site>, metrics: Metrics) -> Router {
         .route("/v1/search", get(searches::search))
         .route("/v1/usage", get(searches::usage))
         .route("/v1/changes", get(streams::changes))
-        .route("/v1/top", get(busiest))
+        .route("/v1/top", get(top::busiest))
         .route("/v1/traffic", get(traffic::busiest))
         .route("/metrics", get(monitoring::metrics_unless_moved))
         .fallback(async || StatusCode::NOT_FOUND)
@@ -254,23 +254,4 @@ async fn readiness(
 /// Serves `/metrics`: the gateway's statistics, then the process's.
 async fn metrics_of(State(app): State<AppState>) -> String {
     app.site.metrics() + &(app.metrics)()
-}
-
-/// The query parameters of `GET /v1/top`.
-#[derive(Deserialize)]
-struct TopQuery {
-    #[serde(default)]
-    by: TopOrder,
-    limit: Option<usize>,
-}
-
-async fn busiest(
-    State(app): State<AppState>,
-    query: Reply<extract::Params<TopQuery>>,
-) -> Reply<Json<TopReport>> {
-    let why = "expected by=requests, bytes, watches or latency, and a number as limit";
-    let query = query.map_err(|_| failure(StatusCode::BAD_REQUEST, why))?.0;
-    let off = "no client statistics are available; only zk gateway keeps them, unless it runs with --no-top";
-    let report = app.site.host.top(query.by, query.limit.unwrap_or(10));
-    report.map(Json).ok_or_else(|| failure(StatusCode::NOT_FOUND, off))
 }

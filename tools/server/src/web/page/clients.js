@@ -45,7 +45,8 @@ const gatewayTables = async (by, signal) => {
   const { seconds, total, clients, connections, paths } = await request("top", { query: { by, limit: 20 }, signal: deadline });
   return [
     faint(`All clients of this gateway, on all paths, in the last ${count(seconds)} s: ${count(total.requests_per_second)} requests`
-      + ` and ${size(total.bytes_per_second)} a second. Clients that connect directly to a cell are not counted.`),
+      + ` and ${size(total.bytes_per_second)} a second. Clients that connect directly to a cell are not counted.`
+      + " Paths below a node that you cannot list count for that node."),
     section("Clients", "Address", "Busiest path", clients), section("Connections", "Connection", "Busiest path", connections),
     section("Paths", "Path", "Busiest client", paths),
   ];

@@ -10,7 +10,7 @@ use zkcells::{Auth, Secret, SessionOptions, ZkConn};
 use zkcells_wire::{ConnectRequest, MultiRequest};
 
 use super::*;
-use crate::support::raw::{ALICE, delete};
+use crate::support::raw::{ALICE, create_private, delete};
 
 /// A gateway to `address` with an audit log, and the directory of that log.
 async fn audited(address: &str) -> (Running, TempDir) {
@@ -304,6 +304,38 @@ async fn top_names_the_busiest_connection_its_path_and_the_holder_of_watches() {
     let first = &report["connections"][0];
     assert_eq!((&first["session"], &first["watches"]), (&json!(ids[1]), &json!(2)));
     assert_eq!(report["connections"][1]["watches"], 1);
+}
+
+#[tokio::test]
+async fn top_names_only_nodes_that_its_user_may_list() {
+    let (_server, proxy, _direct) = cell().await;
+    let running = Running::start(gateway_to(whole(&proxy.addr()))).await;
+    let mut owner = RawClient::connect(&running.cell_port).await;
+    owner.call_all([add_auth(ALICE), create_private("/private"), create("/private/canary")]).await;
+    let mut reader = RawClient::connect(&running.read_port).await;
+    let flood = async {
+        loop {
+            let paths = ["/private/canary", "/private/canary//", "/gone/canary", "/a"];
+            drop(owner.pipeline(paths.map(get)).await);
+            drop(reader.pipeline(["/private/canary", "canary"].map(get)).await);
+        }
+    };
+    let check = async {
+        until("the listable paths", || async {
+            let report = fetch(&running.http, "/v1/top").await;
+            assert!(!report.contains("canary"), "{report}");
+            let rows = |path| report.matches(&format!(r#""name":"/zk/nyc/{path}""#)).count();
+            rows("a") == 1 && rows("private") == 1
+        })
+        .await;
+        let request =
+            "GET /v1/top HTTP/1.0\r\nHost: localhost\r\nZooKeeper-Digest: YWxpY2U6c2VjcmV0\r\n\r\n";
+        until("the path for its owner", || async {
+            ask(&running.http, request).await.contains("/zk/nyc/private/canary")
+        })
+        .await;
+    };
+    tokio::select! { () = check => {}, () = flood => {} }
 }
 
 #[tokio::test]

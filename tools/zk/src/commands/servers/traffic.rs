@@ -22,7 +22,7 @@ pub(super) struct TrafficArgs {
     /// Slow down each client address to N requests a second on the ZooKeeper ports
     #[arg(long, value_name = "N", value_parser = parse_rate)]
     rate_limit: Option<NonZeroU32>,
-    /// Keep no statistics for `zk top`, which show all clients' paths to the users of --http
+    /// Keep no statistics for `zk top`, which show all clients to the users of --http
     #[arg(long)]
     no_top: bool,
     /// Require a PROXY protocol header (v1 or v2) from this load balancer or network, and use its client

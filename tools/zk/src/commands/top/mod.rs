@@ -41,8 +41,8 @@ Clients that connect to a cell directly, and HTTP clients, are not seen.
   MEAN     latency inside the gateway and the cell; MAX is the longest
 
 The last column has the client's path, or the path's client: the one with most of its
-requests, or else a recent one. An https URL uses the --tls options. With --json, each
-report is one line.
+requests, or else a recent one. Paths below a node that an anonymous client cannot list
+count for that node. An https URL uses the --tls options. With --json, each report is one line.
 
 Examples:
   zk top nyc
