@@ -1,12 +1,15 @@
 //! The middleware that admits requests to the HTTP port: it checks the login, and refuses cross-site writes.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use axum::body::{Body, HttpBody as _};
 use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
+use futures::{StreamExt as _, stream};
+use tokio::sync::watch;
 use zkcells_test_server::internal::host_name;
 
 use super::failure;
@@ -74,15 +77,56 @@ pub(super) async fn check(
         let error = format!("{reason}; if that site is this gateway, add --allow-host NAME");
         return failure(StatusCode::FORBIDDEN, error).into_response();
     }
-    match site.login.identify(request.headers(), peer.ip()) {
-        Ok(name) => {
-            request.extensions_mut().insert(HttpUser { name, address: client });
-            next.run(request).await
-        }
+    // Subscribing before the check ensures that no reload is missed.
+    let reloaded = site.login.reloaded.subscribe();
+    let name = match site.login.identify(request.headers(), peer.ip()) {
+        Ok(name) => name,
         Err(reason) => {
             log(reason);
-            site.login.refusal(reason)
+            return site.login.refusal(reason);
         }
+    };
+    request.extensions_mut().insert(HttpUser { name: name.clone(), address: client });
+    let admitted =
+        Admitted { site, headers: request.headers().clone(), peer: peer.ip(), name, reloaded };
+    let response = next.run(request.map(|body| admitted.clone().limit(body))).await;
+    // Only a stream has no known length.
+    response
+        .map(|body| if body.size_hint().exact().is_some() { body } else { admitted.limit(body) })
+}
+
+/// The login of a request, which a reload can revoke while the request or its response is still being sent.
+#[derive(Clone)]
+struct Admitted {
+    site: Arc<Site>,
+    headers: HeaderMap,
+    peer: IpAddr,
+    name: Option<String>,
+    reloaded: watch::Receiver<()>,
+}
+
+impl Admitted {
+    /// Waits until the request would no longer be admitted under its name.
+    async fn revoked(mut self) {
+        // The sender lives as long as `site`.
+        while self.reloaded.changed().await.is_ok()
+            && self
+                .site
+                .login
+                .identify(&self.headers, self.peer)
+                .is_ok_and(|name| name == self.name)
+        {}
+    }
+
+    /// Makes `body` fail once the login is revoked. If it just ended, its start would pass for the whole.
+    fn limit(self, body: Body) -> Body {
+        let mut chunks = body.into_data_stream().take_until(Box::pin(self.revoked()));
+        Body::from_stream(stream::poll_fn(move |cx| {
+            let revoked = |()| Err(axum::Error::new("the login was removed"));
+            chunks
+                .poll_next_unpin(cx)
+                .map(|chunk| chunk.or_else(|| chunks.take_result().map(revoked)))
+        }))
     }
 }
 
@@ -94,7 +138,6 @@ mod tests {
     use std::path::{Path, PathBuf};
 
     use axum::Router;
-    use axum::body::Body;
     use axum::http::{HeaderName, HeaderValue, header};
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
@@ -248,17 +291,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_bad_file_keeps_its_old_accounts_and_is_not_quoted() {
+    async fn a_bad_file_keeps_only_its_valid_lines_and_is_not_quoted() {
         let rig = Rig::with_all_logins();
         write(&rig.dir.join("tokens"), "ci:new\ncanary with spaces\n");
         write(&rig.dir.join("passwords"), "bob:other\n");
         let err = format!("{:?}", rig.site.login.reload().unwrap_err());
         assert!(err.contains("tokens, line 2: expected") && !err.contains("canary"), "{err}");
-        assert!(rig.user(CLIENT, &[TOKEN]).is_ok());
         assert!(rig.user(CLIENT, &[PASSWORD]).is_err());
-
-        write(&rig.dir.join("tokens"), "ci:new\n");
-        rig.site.login.reload().unwrap();
         assert!(rig.user(CLIENT, &[TOKEN]).is_err());
         assert!(rig.user(CLIENT, &[("authorization", "Bearer new")]).is_ok());
     }

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use ring::digest::{Digest, SHA256, digest};
 use serde_json::json;
 use subtle::ConstantTimeEq as _;
+use tokio::sync::watch;
 use zkcells::{Error, ErrorKind, Secret};
 
 /// The maximum length of a user name from a proxy, in bytes. It bounds lines of the audit log.
@@ -33,9 +34,11 @@ pub(crate) struct Login {
     tokens: Option<AccountFile>,
     passwords: Option<AccountFile>,
     proxy: Option<(HeaderName, Vec<IpAddr>)>,
+    /// Signals that the files have been read again.
+    pub(super) reloaded: watch::Sender<()>,
 }
 
-/// A token file or a password file, with the accounts from its last successful read.
+/// A token file or a password file, with the accounts from its last read.
 struct AccountFile {
     path: PathBuf,
     parse_line: fn(&str) -> Result<Account, &'static str>,
@@ -66,15 +69,18 @@ impl Login {
             tokens: file(&options.token_file, parse_token),
             passwords: file(&options.password_file, parse_password),
             proxy: proxy.transpose()?,
+            reloaded: watch::Sender::new(()),
         };
         login.reload()?;
         Ok(login)
     }
 
-    /// Rereads the files. A file with an error keeps its old accounts, and does not hold up the other file.
+    /// Rereads the files. Also after an error, only the valid lines that they have now admit anyone.
     pub(crate) fn reload(&self) -> Result<(), Error> {
         let reload = |file: &Option<AccountFile>| file.as_ref().map_or(Ok(()), AccountFile::reload);
-        reload(&self.tokens).and(reload(&self.passwords))
+        let result = reload(&self.tokens).and(reload(&self.passwords));
+        self.reloaded.send_replace(());
+        result
     }
 
     /// Returns the name of the user, or why the request is refused. The reason quotes nothing from the request.
@@ -137,9 +143,9 @@ impl Login {
 
 impl AccountFile {
     fn reload(&self) -> Result<(), Error> {
-        let accounts = read_accounts(&self.path, self.parse_line).map_err(config_error)?;
-        *self.accounts.lock() = accounts;
-        Ok(())
+        let lines = read_accounts(&self.path, self.parse_line);
+        *self.accounts.lock() = lines.iter().flatten().cloned().collect();
+        lines.into_iter().find_map(Result::err).map_or(Ok(()), |why| Err(config_error(why)))
     }
 
     /// Returns the account with this `secret`.
@@ -163,12 +169,17 @@ fn config_error(why: String) -> Error {
 }
 
 /// Reads a file without its empty lines and comments. An error names the line, and never quotes it.
+///
+/// An unreadable file yields one error.
 fn read_accounts(
     path: &Path,
     parse_line: fn(&str) -> Result<Account, &'static str>,
-) -> Result<Vec<Account>, String> {
+) -> Vec<Result<Account, String>> {
     // An operator who removes the last account means it.
-    let text = Secret::from_file_or_empty(path)?;
+    let text = match Secret::from_file_or_empty(path) {
+        Ok(text) => text,
+        Err(why) => return vec![Err(why)],
+    };
     let lines = text.expose().lines().zip(1..);
     let lines =
         lines.filter(|(line, _)| !line.trim().is_empty() && !line.trim_start().starts_with('#'));
@@ -224,7 +235,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         for (text, count) in [("ci:one\n  # old:two\n", 1), ("", 0)] {
             std::fs::write(&file, text).unwrap();
-            assert_eq!(read_accounts(file.path(), parse_token).unwrap().len(), count);
+            assert_eq!(read_accounts(file.path(), parse_token).len(), count);
         }
     }
 

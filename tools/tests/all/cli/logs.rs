@@ -293,7 +293,7 @@ async fn a_gateway_logs_only_json_and_no_secret_and_no_data() {
     {
         gateway.until_logged(part).await;
     }
-    assert_eq!(status(&http, "GET /v1/zk", &format!("Bearer {TOKEN}")).await, 200);
+    assert_eq!(status(&http, "GET /v1/zk", &format!("Bearer {TOKEN}")).await, 401);
 
     let served = gateway.stop().await;
     records(&served);

@@ -279,10 +279,59 @@ async fn a_reload_replaces_the_tokens_and_the_metrics_port_needs_none() {
     assert_eq!(status(site.http, "GET /v1/zk", &with("old")).await, 200);
     std::fs::write(&file, "new").unwrap();
     gateway.reload().unwrap();
-    std::fs::remove_file(&file).unwrap();
-    gateway.reload().unwrap_err();
     assert_eq!(status(site.http, "GET /v1/zk", &with("old")).await, 401);
     assert_eq!(status(site.http, "GET /v1/zk", &with("new")).await, 200);
+    std::fs::remove_file(&file).unwrap();
+}
+
+fn bearer(token: &str) -> String {
+    format!("Host: localhost\r\nConnection: close\r\nAuthorization: Bearer {token}")
+}
+
+#[tokio::test]
+async fn a_removed_login_stops_working_whatever_else_is_wrong_with_its_file() {
+    for (text, kept) in [(Some("kept\nnot a token"), 200), (None, 401)] {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "kept\nremoved").unwrap();
+        let site = Site::new(|options| options.with_http_token_file(file.path())).await;
+        assert_eq!(status(site.http, "GET /v1/zk", &bearer("removed")).await, 200);
+        match text {
+            Some(text) => std::fs::write(&file, text).unwrap(),
+            None => file.close().unwrap(),
+        }
+        site._servers.1.reload().unwrap_err();
+        assert_eq!(status(site.http, "GET /v1/zk", &bearer("removed")).await, 401);
+        assert_eq!(status(site.http, "GET /v1/zk", &bearer("kept")).await, kept);
+    }
+}
+
+#[tokio::test]
+async fn a_reload_ends_the_streams_and_uploads_of_a_removed_login() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "kept\nremoved").unwrap();
+    let site = Site::new(|options| {
+        options.with_http_token_file(file.path()).with_http_writes(CellsOption::Default)
+    })
+    .await;
+    let stream = "GET /v1/changes?path=/zk/nyc";
+    let mut kept = Response::to(site.http, stream, &bearer("kept")).await;
+    let mut removed = Response::to(site.http, stream, &bearer("removed")).await;
+    let headers = bearer("removed") + "\r\nContent-Length: 1\r\nExpect: 100-continue";
+    let mut upload = Response::to(site.http, "PUT /v1/zk/nyc/late", &headers).await;
+    kept.until("event: ").await;
+    removed.until("event: ").await;
+    upload.until("100 Continue").await;
+
+    std::fs::write(&file, "kept").unwrap();
+    site._servers.1.reload().unwrap();
+    // The gateway may have closed these connections already.
+    drop(upload.stream.write_all(b"x").await);
+    drop(soon("the end", upload.stream.read_to_string(&mut upload.text)).await);
+    assert_eq!(site.admin.exists("/late").await.unwrap(), None);
+    site.admin.create("/canary", "", Mode::Persistent).await.unwrap();
+    kept.until("canary").await;
+    drop(soon("the end", removed.stream.read_to_string(&mut removed.text)).await);
+    assert!(!removed.text.contains("canary"), "{}", removed.text);
 }
 
 #[tokio::test]
