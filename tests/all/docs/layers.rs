@@ -59,8 +59,17 @@ const TEST_SERVER_LAYERS: &[&str] = &[
 ];
 
 /// The same for the gateway's crate.
-const SERVER_LAYERS: &[&str] =
-    &["top", "members", "proxy_protocol", "dns", "mount", "observe", "web", "gateway"];
+const SERVER_LAYERS: &[&str] = &[
+    "top",
+    "certificates",
+    "members",
+    "proxy_protocol",
+    "dns",
+    "mount",
+    "observe",
+    "web",
+    "gateway",
+];
 
 /// The same within the layer `gateway`.
 const GATEWAY_LAYERS: &[&str] = &[

@@ -3,6 +3,7 @@
 //! A [`Gateway`] serves the cells at one address: in ZooKeeper's own protocol, over HTTP, and in a web UI. [`dns`] serves
 //! service names. `zk gateway` runs both.
 
+mod certificates;
 pub mod dns;
 mod gateway;
 mod members;
@@ -15,7 +16,7 @@ mod web;
 pub use ipnet::IpNet;
 pub use zkcells_test_server::Limits;
 
-pub use self::gateway::{Gateway, GatewayBuilder};
+pub use self::gateway::{CellCheck, Gateway, GatewayBuilder};
 pub use self::observe::recorder::record_metrics;
 pub use self::web::site::CellsOption;
 

@@ -65,7 +65,7 @@ def prometheus_fires_the_alerts_for_a_stopped_member_and_for_certificates():
     tls = {"ca": str(WORK / "ca.pem"), "cert": str(certificate("gateway", days=5))}
     (WORK / "cells.json").write_text(json.dumps({"nyc": {"addrs": ensemble.address, "root": "/", "tls": tls}}))
     metrics, web = free_port(), free_port()
-    background("zk", "--config", WORK / "cells.json", "gateway", "--port", "0", "--metrics", f"127.0.0.1:{metrics}")
+    background("zk", "--config", WORK / "cells.json", "gateway", "--insecure", "--port", "0", "--metrics", f"127.0.0.1:{metrics}")
     # These are the project's rules, except that they fire after seconds instead of minutes.
     alerts = (REPOSITORY / "tools/deploy/alerts.yml").read_text()
     (WORK / "alerts.yml").write_text(re.sub(r"for: (\d+)m", r"for: \1s", alerts))

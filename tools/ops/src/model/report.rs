@@ -251,6 +251,12 @@ impl Report {
         self.checks.require(checks, options);
     }
 
+    /// Lists `check` as unchecked for `reason`, unless `options` skip it.
+    pub fn leave_unchecked(&mut self, check: Check, reason: &str, options: &CheckOptions) {
+        self.checks.require(&[check], options);
+        self.checks.leave(&[check], reason);
+    }
+
     /// Returns the checks that could not be run in full. One of them may have a finding, too.
     pub fn unchecked(&self) -> Vec<Unchecked> {
         self.checks.unchecked()

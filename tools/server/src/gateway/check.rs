@@ -13,7 +13,7 @@ use zkcells::internal::servers::Servers;
 use zkcells::internal::{CellConfig, default_dialer, if_exists};
 use zkcells::{
     Acl, Address, CellName, Cells, Conn as _, ConnCache, ConnExt as _, Error, ErrorKind, MetaConn,
-    Moment, Tls, ZkPath, tree,
+    Moment, Partial, ZkPath, tree,
 };
 use zkcells_wire::rules::in_network;
 
@@ -35,68 +35,61 @@ pub(super) enum AclScope {
     AllNodes,
 }
 
-/// Returns the problems of the cells `names`.
-pub(super) async fn check(cells: &Cells, names: &[CellName], scope: AclScope) -> Vec<Error> {
+/// The result of [`GatewayBuilder::check_cell`](super::GatewayBuilder::check_cell).
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct CellCheck {
+    /// The problems that were found.
+    pub problems: Vec<Error>,
+    /// The first reason why problems may have been missed. `None` if the check is complete.
+    pub unchecked: Option<String>,
+}
+
+impl CellCheck {
+    fn note_unreadable(&mut self, path: &ZkPath) {
+        self.unchecked.get_or_insert_with(|| {
+            format!("{path}: permission denied; add credentials with --auth")
+        });
+    }
+}
+
+/// Checks the cells `names`.
+pub(super) async fn check(cells: &Cells, names: &[CellName], scope: AclScope) -> CellCheck {
     let dialer = default_dialer(Some(Duration::ZERO));
     let conn = MetaConn::from_cache(ConnCache::with_dialer(cells.clone(), dialer));
     let check_one = async |cell: &CellName| {
-        let mut problems = Vec::new();
-        let checked = check_cell(&conn, cells, cell, scope, &mut problems).await;
-        problems.into_iter().chain(checked.err())
+        let mut found = CellCheck::default();
+        let checked = check_cell(&conn, cells, cell, scope, &mut found).await;
+        found.problems.extend(checked.err());
+        found
     };
-    let problems = join_all(names.iter().map(check_one)).await;
+    let mut all = CellCheck::default();
+    for found in join_all(names.iter().map(check_one)).await {
+        all.problems.extend(found.problems);
+        all.unchecked = all.unchecked.or(found.unchecked);
+    }
     // If the server is unreachable, the session expires.
     let _ = conn.close().await;
-    problems.into_iter().flatten().collect()
+    all
 }
 
-/// Adds the `problems` after which the check can continue. Returns the error that stops it.
+/// Adds the problems after which the check can continue to `found`. Returns the error that stops it.
 async fn check_cell(
     conn: &MetaConn,
     cells: &Cells,
     cell: &CellName,
     scope: AclScope,
-    problems: &mut Vec<Error>,
+    found: &mut CellCheck,
 ) -> Result<(), Error> {
     let config = cells.cell(cell)?;
-    problems.extend(check_servers(&config).await.err());
+    found.problems.extend(check_servers(&config).await.err());
     let top = Cells::path_of(cell);
     if conn.session(&top).await?.is_read_only() {
         let why =
             "its servers have no quorum, so only clients that allow read-only mode are served";
         return Err(Error::new("serve", top.as_str(), ErrorKind::NotSent).with_detail(why));
     }
-    check_acls(conn, &config, scope, problems).await
-}
-
-/// Returns an error if `cell` rejects anonymous clients, but admits the gateway by its certificate alone.
-pub(super) async fn check_admission(cells: &Cells, cell: &CellName) -> Option<Error> {
-    let config = cells.cell(cell).ok()?;
-    let with_cert = config.tls.clone().filter(|tls| tls.cert.is_some())?;
-    let mut without_cert = with_cert.clone();
-    without_cert.cert = None;
-    without_cert.key = None;
-    read_anonymously(&config, with_cert).await.ok()?;
-    read_anonymously(&config, without_cert)
-        .await
-        .err()
-        .filter(|it| it.kind() == ErrorKind::AuthFailed)?;
-    Some(Error::new("serve", Cells::path_of(cell).as_str(), ErrorKind::Config).with_detail(
-        "its servers admit only clients with a certificate, but this gateway presents its own \
-         certificate for every client; require client certificates with --listen-cert and --client-ca",
-    ))
-}
-
-/// Sends a request to a cell, with `tls` and without credentials.
-async fn read_anonymously(config: &CellConfig, tls: Tls) -> Result<(), Error> {
-    let mut anonymous = config.clone();
-    anonymous.tls = Some(tls);
-    anonymous.auth.clear();
-    let conn = anonymous.connect_to_ensemble()?;
-    let read = conn.exists("/").await;
-    // If the server is unreachable, the session expires.
-    let _ = conn.close().await;
-    read.map(drop)
+    check_acls(conn, &config, scope, found).await
 }
 
 /// Fails if a server accepts no more connections from this machine.
@@ -115,26 +108,36 @@ async fn check_acls(
     conn: &MetaConn,
     config: &CellConfig,
     scope: AclScope,
-    problems: &mut Vec<Error>,
+    found: &mut CellCheck,
 ) -> Result<(), Error> {
-    let addresses = own_addresses(config).await;
     let top = Cells::path_of(&config.name);
-    let mut paths = match scope {
-        AclScope::Roots => Vec::new(),
-        AclScope::AllNodes => {
-            if_exists(tree::walk_partial(conn, &top).await)?.unwrap_or_default().found
-        }
+    let walked = match scope {
+        AclScope::Roots => Partial::default(),
+        AclScope::AllNodes => if_exists(tree::walk_partial(conn, &top).await)?.unwrap_or_default(),
     };
-    paths.push(top);
-    let mut lists = stream::iter(paths)
+    for failed in walked.failed {
+        if failed.error.kind() != ErrorKind::NoAuth {
+            return Err(failed.error);
+        }
+        found.note_unreadable(&failed.prefix);
+    }
+    let mut lists = stream::iter(walked.found.into_iter().chain([top]))
         .map(|path| async move { (conn.acl(&path).await, path) })
         .buffer_unordered(MAX_CONCURRENT_READS);
+    let mut addresses = None;
     while let Some((acl, path)) = lists.next().await {
         match acl {
-            Ok(_) if problems.len() >= MAX_REPORTED => break,
-            Ok((acl, _)) => problems.extend(check_acl(&acl, &path, config, &addresses).err()),
-            // The node was deleted meanwhile, or the gateway may not read its ACL.
-            Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth) => {}
+            Ok(_) if found.problems.len() >= MAX_REPORTED => break,
+            Ok((acl, _)) => {
+                if addresses.is_none() && acl.iter().any(|entry| entry.scheme == "ip") {
+                    addresses = Some(own_addresses(conn, config, found).await);
+                }
+                let addresses = addresses.as_deref().unwrap_or_default();
+                found.problems.extend(check_acl(&acl, &path, config, addresses).err());
+            }
+            Err(err) if err.kind() == ErrorKind::NoAuth => found.note_unreadable(&path),
+            // The node was deleted meanwhile.
+            Err(err) if err.kind() == ErrorKind::NoNode => {}
             Err(err) => return Err(err),
         }
     }
@@ -146,11 +149,11 @@ fn check_acl(
     acl: &[Acl],
     path: &ZkPath,
     config: &CellConfig,
-    addresses: &[IpAddr],
+    addresses: &[String],
 ) -> Result<(), Error> {
     let has_certificate = config.tls.as_ref().is_some_and(|tls| tls.cert.is_some());
     let is_own = |entry: &&Acl| match &*entry.scheme {
-        "ip" => addresses.iter().any(|own| in_network(&own.to_string(), &entry.id)),
+        "ip" => addresses.iter().any(|own| in_network(own, &entry.id)),
         "x509" => has_certificate,
         _ => false,
     };
@@ -163,8 +166,25 @@ fn check_acl(
     }
 }
 
+/// Returns the IP addresses that the servers of a cell may see. Only a server knows the result of address translation.
+async fn own_addresses(conn: &MetaConn, config: &CellConfig, found: &mut CellCheck) -> Vec<String> {
+    let mut own: Vec<_> = local_addresses(config).await.iter().map(IpAddr::to_string).collect();
+    match conn.who_am_i(Cells::path_of(&config.name)).await {
+        Ok(identities) => {
+            own.extend(identities.into_iter().filter(|it| it.scheme == "ip").map(|it| it.user));
+        }
+        Err(err) => {
+            let why = format!(
+                "there are ip ACLs, and the address that the servers see is unknown: {err}"
+            );
+            found.unchecked.get_or_insert(why);
+        }
+    }
+    own
+}
+
 /// Returns the local IP addresses from which this machine reaches the servers of a cell.
-async fn own_addresses(config: &CellConfig) -> Vec<IpAddr> {
+async fn local_addresses(config: &CellConfig) -> Vec<IpAddr> {
     let Address::Zk(hosts) = &config.address else { return vec![IpAddr::from([127, 0, 0, 1])] };
     let mut own = Vec::new();
     for server in Servers::new(hosts, None).addresses().await {

@@ -41,6 +41,7 @@ use zkcells::{CellName, Cells, Error, ErrorKind, Moment};
 use zkcells_test_server::internal::Service;
 use zkcells_test_server::internal::socket::{self, listen_error};
 
+pub use self::check::CellCheck;
 pub use self::options::GatewayBuilder;
 use self::ports::open_ports::{OpenPorts, PortNumbers};
 use self::state::{CellPort, Core, PortKind};
@@ -278,9 +279,10 @@ impl Gateway {
     ///
     /// # Errors
     ///
-    /// `Config`, also if a cell would get another root or an open port another cell, or if the secret of a served cell
-    /// has become unreadable; `AddressInUse` or `Io` for a new port. What the invalid file configures stays as it was;
-    /// the other files take effect. Further errors are logged.
+    /// `Config`, also if a cell would get another root or an open port another cell, or if a served cell would get an
+    /// unreadable secret or a client certificate that is not [shared](GatewayBuilder::with_shared_certificates);
+    /// `AddressInUse` or `Io` for a new port. After an error, the cells or certificates stay as they were, whereas a
+    /// login file admits only its valid lines. The other files take effect. Further errors are logged.
     pub fn reload(&self) -> Result<(), Error> {
         let _runtime = self.runtime.enter();
         let login = self.site.login.reload();
@@ -397,10 +399,12 @@ impl GatewayBuilder {
     ///
     /// # Errors
     ///
-    /// As for [`bind`](Self::bind).
+    /// As for [`bind`](Self::bind), and `Config` if a cell has a client certificate that is not
+    /// [shared](Self::with_shared_certificates).
     pub async fn bind_only_http(mut self, address: impl ToSocketAddrs) -> Result<Gateway, Error> {
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
         self.has_zookeeper_ports = false;
+        self.certificates().check_all(&self.cells)?;
         let mut gateway = Gateway::start(self, address, PortNumbers::Configured).await?;
         let routes = web::routes(gateway.site.clone(), Arc::new(String::new));
         let serving = web::serve(listener, gateway.site.clone(), routes, Service::Http);

@@ -12,7 +12,8 @@ use zkcells_test_server::Limits;
 use zkcells_test_server::internal::ListenerTls;
 use zkcells_wire::frame;
 
-use super::check::{self, AclScope};
+use super::check::{self, AclScope, CellCheck};
+use crate::certificates::Certificates;
 use crate::web::login::Login;
 use crate::web::site::{CellsOption, WebOptions};
 
@@ -35,6 +36,7 @@ pub struct GatewayBuilder {
     pub(super) slow_request: Duration,
     pub(super) rate_limit: Option<NonZeroU32>,
     pub(super) has_top: bool,
+    shares_certificates: bool,
     pub(super) has_zookeeper_ports: bool,
     /// The simulated process in which the gateway runs.
     #[cfg(test)]
@@ -68,6 +70,7 @@ impl GatewayBuilder {
             slow_request: Duration::from_secs(1),
             rate_limit: None,
             has_top: true,
+            shares_certificates: false,
             has_zookeeper_ports: true,
             #[cfg(test)]
             process: None,
@@ -284,7 +287,46 @@ impl GatewayBuilder {
         self
     }
 
+    /// Serves cells that have a client certificate to every client, which gets the permissions of that certificate.
+    ///
+    /// By default, they are served only if [`with_tls`](Self::with_tls) requires client certificates, or by
+    /// [`bind_only_http`](Self::bind_only_http) with a login. Otherwise they count as down.
+    pub fn with_shared_certificates(mut self) -> Self {
+        self.shares_certificates = true;
+        self
+    }
+
+    pub(super) fn certificates(&self) -> Certificates {
+        let demands_certificates = self.tls.as_ref().is_some_and(|tls| tls.ca.is_some());
+        if self.shares_certificates || demands_certificates {
+            Certificates::Shared
+        } else if self.has_zookeeper_ports {
+            let remedy = "require client certificates with --listen-cert and --client-ca, \
+                          or add --insecure if all who can connect may have them";
+            Certificates::Withheld { remedy }
+        } else if self.web.login.is_required() {
+            Certificates::Shared
+        } else {
+            Certificates::Withheld { remedy: "add a login, such as --http-password-file FILE" }
+        }
+    }
+
+    /// Checks that [client certificates](Self::with_shared_certificates) leave a cell to serve. It contacts no server.
+    ///
+    /// # Errors
+    ///
+    /// `Config` if a cell is not served because of its certificate, and no other cell can be served.
+    pub fn check_any_served(&self) -> Result<(), Error> {
+        let certificates = self.certificates();
+        if certificates.all_served(&self.cells).is_empty() {
+            certificates.check_all(&self.cells)?;
+        }
+        Ok(())
+    }
+
     /// Makes [`bind`](Self::bind) open a cell port of `cell`, in place of the read port.
+    ///
+    /// Unlike other cell ports, those of this gateway let clients create `/zk/<cell>` and `/zk/local`.
     pub fn with_root(mut self, cell: CellName) -> Self {
         self.root = Some(cell);
         self
@@ -296,7 +338,7 @@ impl GatewayBuilder {
     /// |---|---|
     /// | `NoAuth` | A node grants permissions to this machine's address or certificate, and so to all clients. |
     /// | `Config` | A file of the HTTP login is invalid, two cells have the same `gateway_port`, or a cell's secret is unreadable. |
-    /// | `Config` | The cell admits only clients with a certificate, but the gateway requires none. Or the files of [`with_tls`](Self::with_tls) are unusable. |
+    /// | `Config` | A cell has a client certificate, but the gateway requires none. Or the files of [`with_tls`](Self::with_tls) are unusable. |
     /// | `NoCellRoot`, `UnknownCell` | The ensemble has other nodes, but not the root of the cell. Or the local cell is set or needed, and unknown. |
     /// | `Io` | The audit log cannot be opened. |
     /// | others | The cell cannot be read, or a server has reached `maxClientCnxns`. |
@@ -310,18 +352,14 @@ impl GatewayBuilder {
     /// # Ok(()) }
     /// ```
     pub async fn check(&self) -> Vec<Error> {
-        let demands_certificates = self.tls.as_ref().is_some_and(|tls| tls.ca.is_some());
         let mut problems = Vec::from_iter(
             self.tls.iter().find_map(|it| ListenerTls::load(it, Default::default()).err()),
         );
         problems.extend(self.cells.wrong_local_cell());
         problems.extend(check::check_ports(&self.cells).err());
-        problems.extend(check::check(&self.cells, &self.cells.listed(), AclScope::Roots).await);
-        if !demands_certificates {
-            let known = self.cells.known();
-            let checks: Vec<_> = known.iter().map(|cell| self.check_admission(cell)).collect();
-            problems.extend(futures::future::join_all(checks).await.into_iter().flatten());
-        }
+        let cells = self.cells.listed();
+        problems.extend(check::check(&self.cells, &cells, AclScope::Roots).await.problems);
+        problems.extend(cells.iter().filter_map(|cell| self.check_admission(cell)));
         problems.extend(Login::load(&self.web.login).err());
         problems.extend(
             self.audit_log.iter().find_map(|path| crate::observe::audit::check(path).err()),
@@ -332,12 +370,12 @@ impl GatewayBuilder {
     /// Like [`check`](Self::check), but for `cell` alone, and without what depends on the options of the gateway.
     ///
     /// It reads the ACL of every node that the configured credentials can list, and reports at most 100 of them.
-    pub async fn check_cell(&self, cell: &CellName) -> Vec<Error> {
+    pub async fn check_cell(&self, cell: &CellName) -> CellCheck {
         check::check(&self.cells, std::slice::from_ref(cell), AclScope::AllNodes).await
     }
 
-    /// Returns an error if `cell` admits only clients with a certificate, so that the gateway must require one, too.
-    pub async fn check_admission(&self, cell: &CellName) -> Option<Error> {
-        check::check_admission(&self.cells, cell).await
+    /// Returns an error if `cell` is not served because of its [client certificate](Self::with_shared_certificates).
+    pub fn check_admission(&self, cell: &CellName) -> Option<Error> {
+        self.certificates().check(&self.cells.cell(cell).ok()?).err()
     }
 }

@@ -75,10 +75,10 @@ impl Host for Core {
 
         let upstreams = self.upstreams();
         let is_up = upstreams.iter().map(|it| (it.name(), u64::from(it.is_up())));
-        // A cell with an unreadable secret has no upstream, but must trigger the same alert as a cell that is down.
+        // A cell that is not served has no upstream, but must trigger the same alert as a cell that is down.
         let cells = self.cells();
         let mut unusable = cells.known();
-        unusable.retain(|name| cells.cell(name).is_err());
+        unusable.retain(|name| self.options.certificates().served(&cells, name).is_err());
         let is_up = is_up.chain(unusable.iter().map(|name| (name.as_str(), 0)));
         page.labelled(("gauge", "zkcells_gateway_cell_up", "cell"), is_up);
         let counts: Vec<_> = upstreams.iter().map(|it| (it.name(), it.shared.counts())).collect();

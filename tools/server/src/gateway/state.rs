@@ -154,9 +154,10 @@ impl Core {
         let mut kept = Vec::new();
         let mut usable = Vec::new();
         for name in cells.known() {
-            match cells.cell(&name) {
+            match self.options.certificates().served(&cells, &name) {
                 Ok(config) => usable.push(config),
-                // Its secret is unreadable. A reload refuses that for a cell that is running.
+                // Its clients would lose their locks.
+                Err(err) if current.running.contains_key(name.as_str()) => return Err(err),
                 Err(err) => self.settings.warnings.emit(format!("{err}; the cell is not served")),
             }
         }
@@ -193,6 +194,7 @@ impl Core {
             log: self.log.clone(),
             audit: self.audit.clone(),
             tls: self.tls.clone(),
+            certificates: self.options.certificates(),
             proxy_protocol_sources: self.options.proxy_protocol_sources.clone(),
             files: Arc::new(Semaphore::new(self.http_files)),
             cache: self.settings.cache.clone(),
@@ -214,7 +216,7 @@ impl Core {
 
     /// Logs that a client uses a cell that this gateway does not know. The client only sees that it is unavailable.
     pub(super) fn warn_of_unknown_cell(&self, client: SocketAddr, cell: &CellName) {
-        match self.cells().cell(cell) {
+        match self.options.certificates().served(&self.cells(), cell) {
             Err(err) if err.kind() == ErrorKind::Config || cell.is_local() || cell.is_global() => {
                 self.settings.warnings.emit(format!("a client uses {err}"));
             }

@@ -46,22 +46,25 @@ fn summary(site: &Site, cell: &MonitoredCell) -> Value {
     })
 }
 
-/// Returns the [`summary`] of each cell whose secret is unreadable. Such a cell has no monitor.
+/// Returns the [`summary`] of each cell that is not served. Such a cell has no monitor.
 fn unusable_summaries(site: &Site) -> Vec<Value> {
     let cells = site.cells();
     let mut summaries = Vec::new();
     for name in cells.known() {
-        if cells.cell(&name).is_err() {
-            summaries.push(json!({
-                "name": name.as_str(),
-                "local": cells.local().is_ok_and(|local| local == name),
-                "global": name.is_global(),
-                "state": CellState::Down,
-                // The reason names the gateway's files and variables, so only its log has it.
-                "error": "the gateway cannot read the cell's secret",
-                "revision": 0,
-            }));
-        }
+        let error = match cells.cell(&name).map(|cell| site.resources.certificates.check(&cell)) {
+            Ok(Ok(())) => continue,
+            Ok(Err(_)) => "the cell has a client certificate, so the gateway needs --client-ca",
+            // The reason names the gateway's files and variables, so only its log has it.
+            Err(_) => "the gateway cannot read the cell's secret",
+        };
+        summaries.push(json!({
+            "name": name.as_str(),
+            "local": cells.local().is_ok_and(|local| local == name),
+            "global": name.is_global(),
+            "state": CellState::Down,
+            "error": error,
+            "revision": 0,
+        }));
     }
     summaries
 }

@@ -70,14 +70,18 @@ pub(super) struct Fleet {
 
 impl Fleet {
     /// Returns the health of all `cells`, sorted by name, and keeps their polls frequent. `source` reads their roots.
-    pub(super) fn look(&self, cells: &Cells, source: &Arc<HttpSource>) -> Vec<MonitoredCell> {
+    pub(super) fn look(
+        &self,
+        cells: Vec<CellConfig>,
+        source: &Arc<HttpSource>,
+    ) -> Vec<MonitoredCell> {
         let all = self.reconcile(cells, |cell| cell.read_root(source, &self.changed));
         all.iter().for_each(|cell| cell.monitor.look());
         all
     }
 
     /// Returns the latest `zk doctor` reports about the ensembles of `cells`.
-    pub(super) fn reports(&self, cells: &Cells) -> Vec<EnsembleReport> {
+    pub(super) fn reports(&self, cells: Vec<CellConfig>) -> Vec<EnsembleReport> {
         let mut reports = Vec::new();
         for cell in self.reconcile(cells, |_| {}) {
             let report = cell.monitor.health.lock().examination.report();
@@ -100,12 +104,16 @@ impl Fleet {
     }
 
     /// Starts and stops monitors to match `cells`, and returns their health. `refresh` may start tasks for each cell.
-    fn reconcile(&self, cells: &Cells, refresh: impl Fn(&mut WatchedCell)) -> Vec<MonitoredCell> {
+    fn reconcile(
+        &self,
+        cells: Vec<CellConfig>,
+        refresh: impl Fn(&mut WatchedCell),
+    ) -> Vec<MonitoredCell> {
         let mut state = self.state.lock();
         // Whatever is not moved back is dropped, which stops its tasks.
         let mut old = std::mem::take(&mut *state);
         let mut all = Vec::new();
-        for config in cells.known().iter().filter_map(|name| cells.cell(name).ok()) {
+        for config in cells {
             let cell = old.cells.remove(&config.name).filter(|cell| cell.config == config);
             let mut cell = cell.unwrap_or_else(|| WatchedCell::new(config));
             while cell.tasks.try_join_next().is_some() {}

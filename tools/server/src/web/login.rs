@@ -29,6 +29,12 @@ pub(crate) struct LoginOptions {
     pub(crate) user_header: Option<(String, Vec<IpAddr>)>,
 }
 
+impl LoginOptions {
+    pub(crate) fn is_required(&self) -> bool {
+        self.token_file.is_some() || self.password_file.is_some() || self.user_header.is_some()
+    }
+}
+
 /// The logins of a running gateway.
 pub(crate) struct Login {
     tokens: Option<AccountFile>,

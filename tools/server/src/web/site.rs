@@ -7,6 +7,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
+use zkcells::internal::CellConfig;
 use zkcells::{Auth, CacheOptions, Cells, Error};
 use zkcells_change::journal::Journal;
 use zkcells_test_server::internal::{ClientLog, ListenerTls, Warnings};
@@ -14,6 +15,7 @@ use zkcells_test_server::internal::{ClientLog, ListenerTls, Warnings};
 use super::fleet::{Fleet, MonitoredCell};
 use super::login::{Login, LoginOptions};
 use super::sources::{HttpClient, HttpSource, HttpSources, SessionSettings};
+use crate::certificates::Certificates;
 use crate::observe::audit::AuditLog;
 use crate::observe::metrics::Page;
 use crate::top::{TopOrder, TopReport};
@@ -65,6 +67,7 @@ pub(crate) struct Resources {
     pub(crate) log: Arc<ClientLog>,
     pub(crate) audit: Option<Arc<AuditLog>>,
     pub(crate) tls: Option<Arc<ListenerTls>>,
+    pub(crate) certificates: Certificates,
     pub(crate) proxy_protocol_sources: Vec<IpNet>,
     /// The file descriptors for HTTP connections.
     pub(crate) files: Arc<Semaphore>,
@@ -112,6 +115,10 @@ impl Site {
         self.cells.lock().clone()
     }
 
+    fn served_cells(&self) -> Vec<CellConfig> {
+        self.resources.certificates.all_served(&self.cells())
+    }
+
     pub(crate) fn replace_cells(&self, cells: Cells) {
         *self.cells.lock() = cells.clone();
         self.sources.replace_cells(&cells);
@@ -145,8 +152,9 @@ impl Site {
 
     /// Returns the connection of requests with `auth`, or `None` if too many others are in use.
     pub(super) fn source(&self, auth: Option<Auth>, client: HttpClient) -> Option<Arc<HttpSource>> {
-        let Resources { cache, cached_bytes, .. } = &self.resources;
-        let settings = SessionSettings { auth, allows_writes: self.options.writes.is_some() };
+        let Resources { cache, cached_bytes, certificates, .. } = &self.resources;
+        let allows_writes = self.options.writes.is_some();
+        let settings = SessionSettings { auth, allows_writes, certificates: *certificates };
         // The lock is held, so that a new connection cannot miss a reload.
         let cells = self.cells.lock();
         self.sources.get_or_open(settings, client, cells.clone(), (cache, cached_bytes))
@@ -156,13 +164,13 @@ impl Site {
     pub(super) fn monitored_cells(&self) -> Vec<MonitoredCell> {
         // No limit applies to the anonymous connection, so the client does not matter.
         let source = self.source(None, HttpClient::Login(String::new()));
-        source.map(|source| self.fleet.look(&self.cells(), &source)).unwrap_or_default()
+        source.map(|source| self.fleet.look(self.served_cells(), &source)).unwrap_or_default()
     }
 
     /// Returns the metrics of the host, and the health of the ensembles. The first call starts to check these.
     pub(super) fn metrics(&self) -> String {
         let mut page = self.host.metrics(self.sources.cached_bytes());
-        page.members(&self.fleet.reports(&self.cells()));
+        page.members(&self.fleet.reports(self.served_cells()));
         page.0
     }
 }

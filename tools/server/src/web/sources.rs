@@ -15,6 +15,8 @@ use zkcells::{
     Auth, CacheOptions, CachedConn, Cells, ConnCache, Error, MetaConn, Moment, ScopedConn, ZkPath,
 };
 
+use crate::certificates::Certificates;
+
 /// How long the connection stays open after the last request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -39,10 +41,12 @@ struct UserDialer {
 pub(super) struct SessionSettings {
     pub(super) auth: Option<Auth>,
     pub(super) allows_writes: bool,
+    pub(super) certificates: Certificates,
 }
 
 impl Dialer for UserDialer {
     fn dial(&self, cell: &CellConfig) -> Result<CellConnection, Error> {
+        self.settings.certificates.check(cell)?;
         let mut cell = cell.clone();
         cell.auth = self.settings.auth.iter().cloned().collect();
         // An undo must be able to restore null data. That costs a local port for each session.

@@ -409,9 +409,9 @@ async fn acls_for_the_address_of_the_gateway_are_found() {
     let of = |id: &str| CreateOptions::default().with_acl(vec![Acl::new(Perms::READ, "ip", id)]);
     direct.create(format!("{root}/b"), "", of("10.0.0.0/8")).await.unwrap();
     let cell = zkcells::CellName::new("nyc").unwrap();
-    assert_eq!(gateway.check_cell(&cell).await.len(), 0);
+    assert_eq!(gateway.check_cell(&cell).await.problems.len(), 0);
     direct.create(format!("{root}/a"), "", of("127.0.0.0/8")).await.unwrap();
-    let found = gateway.check_cell(&cell).await;
+    let found = gateway.check_cell(&cell).await.problems;
     assert_eq!(found.len(), 1);
     assert_eq!((found[0].kind(), found[0].path()), (ErrorKind::NoAuth, "/zk/nyc/a"));
     direct.delete(format!("{root}/a"), Version::Any).await.unwrap();

@@ -1,6 +1,8 @@
 //! The gateway and its ports.
 
+mod certificates;
 mod contract;
+mod doctor;
 mod existing_ensembles;
 mod history;
 mod library_client;

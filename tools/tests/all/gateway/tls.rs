@@ -294,17 +294,13 @@ fn gateway_to(server: &Secured, pki: &Pki) -> GatewayBuilder {
 }
 
 #[tokio::test]
-async fn the_check_finds_a_cell_that_admits_by_certificate_alone() {
-    let enforce = "ssl.clientAuth=want\nenforce.auth.enabled=true\nenforce.auth.schemes=x509\n";
-    for (settings, problems) in [("", 1), (enforce, 1), ("ssl.clientAuth=want\n", 0)] {
-        let pki = Pki::new();
-        let server = Secured::start_as(&pki.file("server"), &pki.file("site.pem"), settings).await;
-        let found = gateway_to(&server, &pki).with_tls(open_to_all(&pki)).check().await;
-        assert_eq!(found.len(), problems, "{settings}: {found:?}");
-        let is_named = |err: &zkcells::Error| err.to_string().contains("--client-ca");
-        assert!(found.iter().all(|err| err.kind() == ErrorKind::Config && is_named(err)));
-        assert!(gateway_to(&server, &pki).with_tls(pki.tls("server")).check().await.is_empty());
-    }
+async fn the_check_finds_a_cell_whose_certificate_is_withheld() {
+    let pki = Pki::new();
+    let server = Secured::start_as(&pki.file("server"), &pki.file("site.pem"), "").await;
+    let found = gateway_to(&server, &pki).with_tls(open_to_all(&pki)).check().await;
+    let [err] = &found[..] else { panic!("{found:?}") };
+    assert!(err.kind() == ErrorKind::Config && err.to_string().contains("--client-ca"), "{err}");
+    assert!(gateway_to(&server, &pki).with_tls(pki.tls("server")).check().await.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]

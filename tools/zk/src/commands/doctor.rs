@@ -294,10 +294,14 @@ async fn check_gateway(
     let gateway = Gateway::builder(cells.clone());
     for (report, _) in results {
         let Ok(cell) = CellName::new(&report.cell) else { continue };
-        for problem in gateway.check_cell(&cell).await {
+        let checked = gateway.check_cell(&cell).await;
+        if let Some(reason) = &checked.unchecked {
+            report.leave_unchecked(Check::Gateway, reason, options);
+        }
+        for problem in checked.problems {
             report.add(Finding::new(Check::Gateway, with_causes(&problem.with_op(""))), options);
         }
-        if let Some(problem) = gateway.check_admission(&cell).await {
+        if let Some(problem) = gateway.check_admission(&cell) {
             let finding = Finding::new(Check::Gateway, with_causes(&problem.with_op("")));
             report.add(finding.with_severity(Severity::Notice), options);
         }

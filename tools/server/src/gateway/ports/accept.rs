@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
-use zkcells::Moment;
+use zkcells::{ErrorKind, Moment};
 use zkcells_test_server::internal::four_letter_words::{self, Health, ServerConfig};
 use zkcells_test_server::internal::socket::{self, NoHandshake, Socket};
 use zkcells_test_server::internal::{ClientStream, Service};
@@ -193,7 +193,13 @@ pub(crate) async fn serve_session(
                 Box::pin(cell_port::serve(core, upstream, peer, socket, request)).await;
             }
             None => {
-                core.refuse(address, format!("the cell {cell} was removed from the configuration, or its secret is unreadable; correct that and reload, or restart the gateway"))
+                let reason = match core.options.certificates().served(&core.cells(), &cell) {
+                    Err(err) if err.kind() == ErrorKind::Config => err.to_string(),
+                    _ => format!(
+                        "the cell {cell} was removed from the configuration; add it and reload, or restart the gateway"
+                    ),
+                };
+                core.refuse(address, reason);
             }
         },
     }

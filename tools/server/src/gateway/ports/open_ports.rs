@@ -81,8 +81,10 @@ impl OpenPorts {
             }
         }
         for name in cells.known() {
-            // A cell with an unreadable secret is not served. The reload that reads the secret checks its root.
-            let Ok(config) = cells.cell(&name) else { continue };
+            // The root of a cell that is not served is checked by the reload that begins to serve it.
+            let Ok(config) = self.core.options.certificates().served(&cells, &name) else {
+                continue;
+            };
             let root = root_of(&config);
             let new = if root.is_empty() { "/".to_string() } else { root };
             if let Some(old) = roots.get(&name).filter(|old| **old != new) {

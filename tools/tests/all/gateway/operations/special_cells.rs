@@ -92,7 +92,7 @@ async fn the_certificate_of_the_gateway_gets_into_no_acl() {
     let server = Secured::shared().await;
     let tls = json!({ "ca": server.file("ca.pem"), "cert": server.file("client.pem"), "key": server.file("client.key") });
     let nyc = json!({ "addrs": server.address.to_string(), "root": "/", "tls": tls });
-    let running = Running::start(gateway_to(nyc)).await;
+    let running = Running::start(gateway_to(nyc).with_shared_certificates()).await;
     let path = format!("/{}", fresh_root());
     let with = |scheme, id| Request::Create {
         path: path.clone(),

@@ -12,7 +12,7 @@ use super::listen_tls::ListenTlsArgs;
 pub(super) struct ExposureArgs {
     /// Listen on non-loopback addresses without TLS or a login
     #[arg(long, help_heading = None)]
-    insecure: bool,
+    pub(super) insecure: bool,
     /// Also accept this host name over HTTP, such as behind an ingress; may be repeated.
     /// IP addresses, localhost and this machine's name are always allowed
     #[arg(long, help_heading = None, value_name = "NAME", value_parser = parse_host_name)]

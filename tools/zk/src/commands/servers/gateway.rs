@@ -29,6 +29,9 @@ const MAX_FRAME_HELP: &str = "The maximum size of a request, like jute.maxbuffer
 const MAX_PER_ADDRESS_HELP: &str = "The maximum number of connections from one IP address, like \
     maxClientCnxns; 0 is no limit [default: 20000]";
 
+const INSECURE_HELP: &str = "Listen on non-loopback addresses without TLS or a login, and serve cells \
+    that have a client certificate without --client-ca";
+
 /// The arguments of `zk gateway`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -48,6 +51,7 @@ gets it in $ZK_SERVER, and the gateway stops when the command exits.
 Examples:
   zk gateway --port 2181 --port nyc=2182    read all cells on 2181, and write to nyc on 2182
   zk gateway --http 127.0.0.1:8080          with the web UI, health checks and /metrics")]
+#[command(mut_arg("insecure", |arg| arg.help(INSECURE_HELP)))]
 #[command(mut_arg("max_frame", |arg| arg.help(MAX_FRAME_HELP)))]
 #[command(mut_arg("max_per_address", |arg| arg.help(MAX_PER_ADDRESS_HELP)))]
 pub(crate) struct GatewayArgs {
@@ -153,6 +157,8 @@ impl GatewayArgs {
         let options = self.listen_tls.tls().into_iter().fold(options, GatewayBuilder::with_tls);
         let options =
             self.exposure.allow_host.iter().fold(options, GatewayBuilder::with_allowed_host);
+        let options =
+            if self.exposure.insecure { options.with_shared_certificates() } else { options };
         self.traffic.apply(self.login.apply(options))
     }
 }
@@ -171,6 +177,9 @@ pub(super) async fn run(
     let metrics = args.http.or(args.metrics).map(|_| zkcells_server::record_metrics());
     let is_single_ensemble = root.is_some();
     let options = args.options(&cells, root);
+    if args.dns.is_none() {
+        options.check_any_served()?;
+    }
     let mut plain_ports = args.port.iter().filter(|port| port.cell.is_none());
     let first_port = plain_ports.next().map_or(2181, |port| port.number);
     if plain_ports.next().is_some() {

@@ -4,7 +4,7 @@ use std::io::IsTerminal as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use zkcells::{CellName, Cells, Error, ErrorKind};
+use zkcells::{CellName, Cells, Error};
 use zkcells_server::{CellsOption, Gateway, GatewayBuilder};
 
 use super::access::{ExposureArgs, LoginArgs};
@@ -73,20 +73,6 @@ pub(super) fn cells_option(server: Option<String>, config: Option<&Path>) -> Cel
     }
 }
 
-/// Fails if a cell has a client certificate. It cannot be left out like a password, because the servers may require it.
-fn check_anonymous(cells: &Cells) -> Result<(), Error> {
-    let mut configs = cells.known().into_iter().filter_map(|name| cells.cell(&name).ok());
-    let Some(cell) = configs.find(|it| it.tls.as_ref().is_some_and(|tls| tls.cert.is_some()))
-    else {
-        return Ok(());
-    };
-    Err(Error::from(ErrorKind::Config).with_detail(format!(
-        "{} has a client certificate, whose permissions every user of the port would get; \
-         add a login, such as --http-password-file FILE",
-        cell.name
-    )))
-}
-
 pub(super) async fn run(
     args: &UiArgs,
     cells: Cells,
@@ -94,9 +80,6 @@ pub(super) async fn run(
     cells_option: CellsOption,
     stop: &mut StopSignals,
 ) -> Result<u8, Error> {
-    if !args.login.has_login() {
-        check_anonymous(&cells)?;
-    }
     let tls = args.listen_tls.tls();
     let scheme = if tls.is_some() { "https" } else { "http" };
     let options = args.login.apply(Gateway::builder(cells).without_top());
