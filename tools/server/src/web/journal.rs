@@ -10,7 +10,7 @@ use zkcells::conn::plumbing::{Reply, Request};
 use zkcells::internal::tree::TreePin;
 use zkcells::internal::{Backoff, Rebase};
 use zkcells::{Cells, Conn, Error, ErrorKind, Mode, Pending, ScopedConn, Stat, Version, ZkPath};
-use zkcells_change::executor::{Approval, Execution, Proposal};
+use zkcells_change::executor::{Approval, Assessed, Execution, Proposal};
 use zkcells_change::journal::{Change, Tree};
 use zkcells_change::rollout::{
     CellOutcome, Edit, Plan, PlanAge, Unsupervised, cell_name, plan_removal_of_at_most,
@@ -22,6 +22,7 @@ use zkcells_wire::OpCode;
 use super::command::command_line;
 use super::site::{CellsOption, MAX_JOURNALED_WRITES};
 use super::sources::HttpSource;
+use super::warnings;
 use super::writer::{Expected, Writer};
 
 /// What a request does to its node.
@@ -31,13 +32,15 @@ pub(super) enum Write {
     Delete,
 }
 
-/// The result of a write that has succeeded.
+/// The result of a write that has succeeded, or of a dry run.
 pub(super) struct Written {
     pub(super) nodes: usize,
     /// The `Stat` after a create or a set, unless the server's reply was lost.
     pub(super) stat: Option<Stat>,
     /// The command that reverts the write, if there is one.
     pub(super) undo: Option<String>,
+    /// What the write destroys beyond its data, and what `undo` does not restore.
+    pub(super) warnings: Vec<String>,
 }
 
 /// Makes `write` in a task of its own, so that a client that disconnects does not interrupt it.
@@ -97,6 +100,9 @@ impl Job {
     }
 
     async fn run(&self) -> Result<Written, Error> {
+        if self.expected.dry_run {
+            return self.preview().await.map_err(|err| err.with_op(self.operation().1));
+        }
         // An edit depends on the version that was read, even if the request accepts any.
         // So a request without conditions is retried when another write comes between.
         let Expected { czxid, nodes, .. } = self.expected;
@@ -114,12 +120,21 @@ impl Job {
         self.attempt().await
     }
 
+    /// Plans the write, and changes nothing.
+    async fn preview(&self) -> Result<Written, Error> {
+        let conn = ScopedConn::new(self.conn.clone()).with_reordering();
+        let assessed = self.assess(&conn).await?;
+        let nodes = assessed.change().rollout.plan().len();
+        let warnings = warnings::of(&assessed, self.conn.rebase.as_ref())?;
+        Ok(Written { nodes, stat: None, undo: None, warnings })
+    }
+
     /// Plans and executes the write once, and adds the result to the audit log.
     async fn attempt(&self) -> Result<Written, Error> {
         let conn = ScopedConn::new(self.conn.clone()).with_reordering();
         let begun = self.begin(&conn).await;
         let mut paths = match &begun {
-            Ok(it) => {
+            Ok((it, _)) => {
                 it.change.rollout.plan().edits().flatten().map(|it| it.path().clone()).collect()
             }
             Err(_) => vec![self.path.clone()],
@@ -128,7 +143,10 @@ impl Job {
             paths = paths.iter().filter_map(|path| rebase.apply(path)).collect();
         }
         let (op, name) = self.operation();
-        let write = async { self.finish(&conn, begun?).await };
+        let write = async {
+            let (execution, warnings) = begun?;
+            self.finish(&conn, execution, warnings).await
+        };
         self.writer.audited(op, &paths, write).await.map_err(|err| err.with_op(name))
     }
 
@@ -163,8 +181,8 @@ impl Job {
         Ok(plan)
     }
 
-    /// Plans the write, and stores it in the journal.
-    async fn begin(&self, conn: &dyn Conn) -> Result<Execution, Error> {
+    /// Plans the write, and finds out what it would destroy.
+    async fn assess(&self, conn: &dyn Conn) -> Result<Assessed, Error> {
         let Job { path, top, .. } = self;
         // The pin records the identity of the cell's tree. It is taken before the plan, so that nothing is written if
         // another tree replaces the planned one.
@@ -188,8 +206,15 @@ impl Job {
         let mut proposal = Proposal::new(change);
         proposal.cell_depth = cell_depth;
         proposal.age = age;
-        let begun = proposal.assess(conn).await?.begin(conn, Approval::InAdvance).await;
-        begun.map_err(|err| {
+        proposal.assess(conn).await
+    }
+
+    /// Plans the write, and stores it in the journal. Returns it with its warnings.
+    async fn begin(&self, conn: &dyn Conn) -> Result<(Execution, Vec<String>), Error> {
+        let assessed = self.assess(conn).await?;
+        let warnings = warnings::of(&assessed, self.conn.rebase.as_ref())?;
+        let begun = assessed.begin(conn, Approval::InAdvance).await;
+        begun.map(|execution| (execution, warnings)).map_err(|err| {
             // `zk ui` has no `--no-undo`, so the advice becomes "set ZK_JOURNAL to another directory, or to off".
             let why = err.detail().unwrap_or_default().replace("add --no-undo", "to off");
             err.with_detail(why)
@@ -197,13 +222,18 @@ impl Job {
     }
 
     /// Writes the nodes.
-    async fn finish(&self, conn: &dyn Conn, mut execution: Execution) -> Result<Written, Error> {
+    async fn finish(
+        &self,
+        conn: &dyn Conn,
+        mut execution: Execution,
+        warnings: Vec<String>,
+    ) -> Result<Written, Error> {
         let report = execution.run(conn, &Unsupervised).await;
         let id = execution.id.filter(|_| execution.can_be_undone);
         let undo = id.map(|it| command_line(&self.writer.site, &["undo".into(), it.to_string()]));
         let Some(failure) = report.failure else {
             let nodes = execution.change.rollout.plan().len();
-            return Ok(Written { nodes, stat: *self.conn.stat.lock(), undo });
+            return Ok(Written { nodes, stat: *self.conn.stat.lock(), undo, warnings });
         };
         let (kind, state) = match report.cells.first().map(|cell| cell.outcome) {
             None | Some(CellOutcome::Unchanged) => return Err(failure),

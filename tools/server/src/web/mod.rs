@@ -26,6 +26,7 @@ mod sources;
 mod streams;
 mod top;
 mod traffic;
+mod warnings;
 mod writer;
 mod writes;
 

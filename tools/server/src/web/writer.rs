@@ -23,6 +23,9 @@ pub(super) struct Expected {
     /// Whether that subtree may be directly below its cell, as with `zk rm --force-top`.
     #[serde(default)]
     force_top: bool,
+    /// Whether the write is only planned.
+    #[serde(default)]
+    pub(super) dry_run: bool,
 }
 
 impl Expected {

@@ -23,8 +23,8 @@ pub(super) async fn put(
     let writer = Writer { site: app.site, user, source };
     let write = if expected.version.is_some() { Write::Set(body) } else { Write::Create(body) };
     let written = journal::write(writer, &path, write, expected).await;
-    let Written { stat, undo, .. } = written.map_err(|err| error_reply(&err))?;
-    Ok(Json(json!({ "path": path.as_str(), "stat": stat, "undo": undo })))
+    let Written { stat, undo, warnings, .. } = written.map_err(|err| error_reply(&err))?;
+    Ok(Json(json!({ "path": path.as_str(), "stat": stat, "undo": undo, "warnings": warnings })))
 }
 
 /// Deletes a node, and with `nodes` its subtree.
@@ -38,6 +38,6 @@ pub(super) async fn delete(
     let writer = Writer { site: app.site, user, source };
     expected.check_top(&path).map_err(|err| error_reply(&err))?;
     let written = journal::write(writer, &path, Write::Delete, expected).await;
-    let Written { nodes, undo, .. } = written.map_err(|err| error_reply(&err))?;
-    Ok(Json(json!({ "path": path.as_str(), "deleted": nodes, "undo": undo })))
+    let Written { nodes, undo, warnings, .. } = written.map_err(|err| error_reply(&err))?;
+    Ok(Json(json!({ "path": path.as_str(), "deleted": nodes, "undo": undo, "warnings": warnings })))
 }

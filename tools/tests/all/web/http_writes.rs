@@ -209,6 +209,23 @@ async fn the_shown_command_undoes_each_write_after_the_web_ui_has_stopped() {
 }
 
 #[tokio::test]
+async fn a_dry_run_warns_of_running_owners_and_writes_nothing() {
+    for (option, app) in [("--config", "nyc/app"), ("--server", "server/zk/nyc/app")] {
+        let mut ui = Ui::start_with(option).await;
+        let request = format!("DELETE /v1/zk/{app}/config?nodes=2&dry_run=true");
+        let (status, plan) = ui.send(&request, "").await;
+        assert_eq!((status, &plan["warnings"]), (200, &json!([])), "{plan}");
+        ui.admin.create("/zk/nyc/app/config/lock", "", Mode::Ephemeral).await.unwrap();
+        let (_, plan) = ui.send(&request, "").await;
+        let warning = plan["warnings"][0].as_str().unwrap();
+        let lock = format!(" /zk/{app}/config/lock");
+        assert!(warning.contains(&lock) && warning.contains("still running"), "{plan}");
+        assert!(ui.admin.exists("/zk/nyc/app/config/lock").await.unwrap().is_some());
+        assert_eq!(ui.stop().await, "");
+    }
+}
+
+#[tokio::test]
 async fn a_refused_write_has_its_status_and_is_not_in_the_journal() {
     let ui = Ui::start().await;
     ui.admin.create("/zk/nyc/app/blind", "", Mode::Persistent).await.unwrap();
