@@ -5,7 +5,7 @@ const { chromium } = require("playwright-core");
 const { cleanups, pageErrors } = require("./support.cjs");
 
 const filters = process.argv.slice(2);
-const tests = ["views", "fleets", "writes", "outages", "speed"].flatMap((file) => Object.entries(require(`./${file}.cjs`)))
+const tests = ["views", "fleets", "writes", "consent", "outages", "speed"].flatMap((file) => Object.entries(require(`./${file}.cjs`)))
   .filter(([name]) => filters.length === 0 || filters.some((filter) => name.includes(filter)));
 
 const main = async () => {

@@ -134,7 +134,7 @@ module.exports = {
     await replace("ann", "bob");
     await page.press("Review changes");
     assert.deepEqual(await dialog.locator("mark").allTextContents(), ["2", "8"]);
-    await page.press("Save");
+    await page.press("Overwrite the other change");
     await dialog.waitFor({ state: "detached" });
     assert.equal(zk("cat", path), json(80, "bob"));
   },
@@ -150,6 +150,7 @@ module.exports = {
     await page.press("Discard");
     await page.shows("second");
     await page.press("Delete");
+    await page.getByText("This deletes 1 node").waitFor();
     recreate("third");
     await page.press("Delete 1 node");
     await dialog.getByText("created again").waitFor();

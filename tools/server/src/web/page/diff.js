@@ -1,11 +1,13 @@
 // Line diffs, for the comparison of cells and for the editor.
 
-import { counted, make, scrolling, visibleText } from "./dom.js";
+import { counted, faint, make, scrolling, visibleText } from "./dom.js";
 
 /** With more changed lines than this, the search for the shortest diff is given up. */
 const MAX_EDITS = 1000;
-/** Longer texts show only this many lines around each change. */
-const [SHORT_TEXT, CONTEXT] = [60, 3];
+/** A comparison of cells shows texts up to this many lines in full. */
+const SHORT_TEXT = 60;
+/** How many equal lines are shown around each change. */
+const CONTEXT = 3;
 const [MAX_LINES, MAX_LINE_LENGTH] = [1000, 2000];
 
 const commonStart = (one, other) => {
@@ -79,11 +81,10 @@ const marked = ({ text, other }) => {
   return [cut(text.slice(0, start)), make("mark", {}, cut(text.slice(start, text.length - end))), cut(text.slice(text.length - end))];
 };
 
-/** Shows the lines of a diff. `~` is a line that differs somewhere else. */
-export const diffElement = (label, lines) => {
+/** Shows the lines of a diff. `~` is a line that differs somewhere else. Unless it `showsAll`, equal lines are folded. */
+const linesElement = (label, lines, showsAll) => {
   const classes = { " ": "", "-": "removed", "+": "added", "~": "varies" };
   const isNearChange = (index) => lines.slice(Math.max(index - CONTEXT, 0), index + CONTEXT + 1).some(({ kind }) => kind !== " ");
-  const showsAll = lines.length <= SHORT_TEXT || lines.every(({ kind }) => kind === " ");
   const shown = [];
   let skipped = 0;
   const addGap = (what) => skipped > 0 && shown.push(make("div", { className: "faint" }, `… ${counted(skipped, what)}`));
@@ -95,4 +96,19 @@ export const diffElement = (label, lines) => {
   });
   addGap(shown.length >= MAX_LINES ? "more line" : "equal line");
   return scrolling("pre", label, shown);
+};
+
+/** Shows the data of one cell in a comparison. */
+export const diffElement = (label, lines) =>
+  linesElement(label, lines, lines.length <= SHORT_TEXT || lines.every(({ kind }) => kind === " "));
+
+/** Shows the changes between two texts. They are counted, because some may be out of view. */
+export const changesBetween = (label, before, after) => {
+  const lines = diff(before.split("\n"), after.split("\n"));
+  const changes = lines.filter(({ kind }, index) => kind !== " " && (index === 0 || lines[index - 1].kind === " ")).length;
+  const linesOf = (wanted) => counted(lines.filter(({ kind }) => kind === wanted).length, "line");
+  return [
+    faint(`${label}: ${counted(changes, "change")}, with ${linesOf("-")} removed and ${linesOf("+")} added.`),
+    linesElement(label, lines, false),
+  ];
 };

@@ -68,6 +68,12 @@ export const dialog = (title, ...children) => {
   addEventListener("keydown", (event) => event.key === "Escape" && guard(event), { signal: closed.signal });
   addEventListener("beforeunload", guard, { signal: closed.signal });
   element.addEventListener("cancel", guard);
+  // The second click of a double click was aimed at what the first one has replaced.
+  element.addEventListener("click", (event) => {
+    if (event.detail < 2 || !event.target.closest("button")) return;
+    event.preventDefault();
+    event.stopPropagation();
+  }, { capture: true });
   element.addEventListener("close", () => {
     closed.abort();
     element.remove();
@@ -80,22 +86,26 @@ export const dialog = (title, ...children) => {
 /** Opens a dialog with a form. It closes when `act` succeeds, and shows the error otherwise. */
 export const ask = (title, fields, submit, act) => {
   const refusal = make("p", { className: "error", role: "alert" });
-  const cancel = button("Cancel", () => opened.close());
+  const cancel = button("Cancel", () => opened.close(), "last");
+  const setBusy = (isBusy) => {
+    submit.disabled = cancel.disabled = isBusy;
+    opened.querySelectorAll("input, textarea").forEach((field) => (field.readOnly = isBusy));
+  };
   const onsubmit = async (event) => {
     event.preventDefault();
-    // A write that was sent cannot be cancelled.
-    submit.disabled = cancel.disabled = true;
+    // A write that was sent cannot be cancelled or changed.
+    setBusy(true);
     try {
       await act();
       opened.close();
     } catch (error) {
       refusal.textContent = visible(error.message);
     }
-    submit.disabled = cancel.disabled = false;
+    setBusy(false);
     submit.focus();
   };
-  const opened = dialog(title, make("form", { onsubmit }, fields, refusal,
-    make("div", { className: "buttons" }, submit, cancel)));
+  // An error comes last, so that it moves no button.
+  const opened = dialog(title, make("form", { onsubmit }, fields, make("div", { className: "buttons" }, submit, cancel), refusal));
   opened.isBusy = () => cancel.disabled || opened.querySelector("textarea")?.value;
   return opened;
 };

@@ -1,7 +1,7 @@
 // The dialogs that write: edit, create and delete. Each names its node, and fails if that node has changed.
 
-import { bytesOf, request, requestNode, stream } from "./api.js";
-import { diff, diffElement } from "./diff.js";
+import { bytesOf, currentUser, request, requestNode, stream } from "./api.js";
+import { changesBetween, diff } from "./diff.js";
 import { ask, button, byId, counted, dialog, faint, fill, input, labelled, make, scrolling, update, visible, warning } from "./dom.js";
 import { fleet } from "./fleet.js";
 import { TOP, addressOfNode, belowCell, escape, nameOf, parent } from "./paths.js";
@@ -43,20 +43,29 @@ const jsonError = (text) => {
   }
 };
 
-const textDiff = (label, before, after) => diffElement(label, diff(before.split("\n"), after.split("\n")));
-
 /** A button that copies the text of `element`. Browsers have no clipboard API without HTTPS, so it also selects the text. */
 const copyButton = (element) => button(navigator.clipboard ? "Copy" : "Select", ({ target }) => {
   getSelection().selectAllChildren(element);
   navigator.clipboard?.writeText(element.textContent).then(() => (target.textContent = "Copied"), () => (target.textContent = "Selected"));
 });
 
-/** Sends a write, and shows the command that undoes it, if there is one. `done` is a word such as "Saved". */
+/** Removes the message about the last write, which may name a private node. */
+export const forgetWrite = () => fill(byId("undo"));
+
+/** Sends a write, and shows its warnings and the command that undoes it. `done` is a word such as "Saved". */
 const writeNode = async (done, path, options) => {
-  const { undo } = await requestNode("zk", path, options);
+  const { undo, warnings } = await requestNode("zk", path, options).catch((error) => {
+    // The statuses 502 and 504 come from a proxy.
+    if ([0, 502, 504].includes(error.status)) error.message += "; the write may still be applied";
+    throw error;
+  });
   const command = make("code", {}, undo);
-  const banner = byId("undo");
-  fill(banner, undo && [`${done} ${visible(path)}. To undo that, run`, command, copyButton(command), button("Dismiss", () => fill(banner))]);
+  const advice = undo && [
+    warnings.length > 0 ? " To undo the rest, run" : " To undo that, run", command, copyButton(command),
+    currentUser() && `Add --auth digest:FILE, where FILE has ${visible(currentUser())}:PASSWORD.`,
+  ];
+  if (!undo && warnings.length === 0) forgetWrite();
+  else fill(byId("undo"), `${done} ${visible(path)}.`, warnings.map(warning), advice, button("Dismiss", forgetWrite));
 };
 
 /** Notifies the open editor of a new version of a node. */
@@ -69,48 +78,69 @@ export const edit = (opened) => {
   const original = textOf(opened);
   const wasJson = /^\s*[[{]/.test(original) && !jsonError(original);
   const area = make("textarea", { value: original, ariaLabel: "Data", spellcheck: false, autocomplete: "off" });
-  const [notice, syntax, content] = [make("div", { role: "status" }), make("div", { role: "status" }), make("div", {})];
+  const notice = make("div", { role: "status" });
+  const syntax = make("div", { role: "status" });
+  const content = make("div", { className: "step" });
   const untouched = area.value;
   /** The version that a save replaces. */
   let base = opened;
+  let isSaving = false;
 
   const edited = () => (isBinary ? area.value : withLineEndings(original, area.value));
-  const isDirty = () => area.value !== untouched;
   const checkSyntax = () => update(syntax, wasJson && jsonError(area.value) && warning(`This is no longer valid JSON: ${jsonError(area.value)}`));
-  const step = (parts, ...buttons) => {
-    fill(content, parts, make("div", { className: "buttons" }, buttons));
-    content.querySelector("textarea, pre, .scrolls").focus();
-  };
-  const discard = button("Discard", () => element.close());
 
-  const write = () => step([isBinary && faint("This data is not text. Non-ASCII bytes are written as \\xNN."), area],
-    button("Review changes", review, "primary"), discard);
+  // Each button keeps its own place in all steps, so that a second click cannot hit another one.
+  const buttons = {
+    review: button("Review changes", null, "primary"),
+    back: button("Back", null, "back"),
+    spread: button("Change several cells"),
+    save: button("Save", null, "save"),
+    discard: button("Discard", null, "last"),
+  };
+  const controls = make("fieldset", { className: "buttons" }, Object.values(buttons));
+
+  /** Shows `parts`, Discard, and the buttons that have one of `actions`. */
+  const step = (parts, actions, backLabel = "Back") => {
+    fill(content, parts);
+    buttons.back.textContent = backLabel;
+    for (const [name, one] of Object.entries(buttons)) {
+      one.onclick = name === "discard" ? () => element.close() : actions[name] || null;
+      one.classList.toggle("unused", !one.onclick);
+    }
+    content.querySelector("textarea, pre")?.focus();
+  };
+
+  const write = () => step([isBinary && faint("This data is not text. Non-ASCII bytes are written as \\xNN."), area], { review });
 
   const review = () => {
-    const [text, before] = [edited(), textOf(base)];
+    const text = edited();
+    const before = textOf(base);
     const isBroken = wasJson && jsonError(text);
-    const saving = button(isBroken ? "Save invalid JSON" : "Save", () => save(saving, text), isBroken ? "danger" : "primary");
-    saving.disabled = text === before;
+    const overwrites = before !== original || base.stat.czxid !== opened.stat.czxid;
+    const label = isBroken ? "Save invalid JSON" : "Save";
+    buttons.save.textContent = overwrites ? "Overwrite the other change" : label;
+    buttons.save.className = `save ${isBroken || overwrites ? "danger" : "primary"}`;
+    if (text === before) return step([faint("Nothing has changed.")], { back: write });
     // After a conflict, the command would revert the other client's change in every cell.
-    const canSpread = before === textOf(opened) && !isBinary && !isBroken && text !== before && fleet.cells.size > 1;
-    step([faint(text === before ? "Nothing has changed." : `Changes to version ${base.stat.version}:`), textDiff("Your changes", before, text)],
-      saving, canSpread && button("Change several cells", () => showCommand(before, text)),
-      button("Back", write), discard);
+    const canSpread = !overwrites && !isBinary && !isBroken && fleet.cells.size > 1;
+    return step(changesBetween(`Your changes to version ${base.stat.version}`, before, text),
+      { back: write, spread: canSpread && (() => showCommand(before, text)), save: () => save(text) });
   };
 
   const showCommand = async (from, to) => {
     const reviewed = content.firstChild;
     try {
       const { command, warnings } = await request("command", { json: { path: belowCell(path) || "/", from, to } });
-      // The user may have gone back to the text meanwhile.
-      if (!reviewed.isConnected) return;
+      // The user may have gone back to the text meanwhile, or saved it.
+      if (!reviewed.isConnected || isSaving) return;
       const shown = scrolling("pre", "The command", command);
       step([
         make("p", {}, "Nothing was saved. Run this command in a POSIX shell where zk has the same cells. It shows a plan, and asks before it writes."),
         shown,
         ...warnings.map(warning),
         faint("It changes every cell that has this node. To choose cells, replace the first * with a list such as {nyc,sjc}."),
-      ], copyButton(shown), button("Back", review), discard);
+        copyButton(shown),
+      ], { back: review });
     } catch (error) {
       update(notice, warning(error.message));
     }
@@ -122,28 +152,30 @@ export const edit = (opened) => {
     update(notice, warning(`Nothing was saved: another client has ${isNew ? "deleted this node and created it again" : "changed the data"}.`));
     // The next review shows what a save would overwrite.
     base = theirs;
-    step([faint("Their change:"), textDiff("The other change", before, textOf(theirs))], button("Back to my text", write), discard);
+    step(changesBetween("The other change", before, textOf(theirs)), { back: write }, "Back to my text");
   };
 
-  const save = async (pressed, text) => {
-    pressed.disabled = true;
+  const save = async (text) => {
+    // A write that was sent cannot be cancelled or changed.
+    isSaving = controls.disabled = true;
+    update(notice, faint("Saving"));
     try {
       const body = isBinary ? unescapeBytes(text) : new TextEncoder().encode(text);
       await writeNode("Saved", path, { method: "PUT", query: ifUnchanged(base), body });
       element.close();
     } catch (error) {
       const theirs = error.status === 409 && await requestNode("zk", path, { query: { sync: true, children: false } }).catch(() => null);
-      if (theirs) conflict(theirs);
-      else update(notice, warning(error.message));
-      pressed.disabled = false;
-      pressed.focus();
+      isSaving = controls.disabled = false;
+      if (theirs) return conflict(theirs);
+      update(notice, warning(error.message));
+      buttons.save.focus();
     }
   };
 
-  const element = dialog(`Edit ${path}`, notice, syntax, content);
-  Object.assign(element, { className: "wide", isBusy: isDirty });
+  const element = dialog(`Edit ${path}`, make("div", { className: "notices" }, notice, syntax), content, controls);
+  Object.assign(element, { className: "wide", isBusy: () => isSaving || area.value !== untouched });
   area.oninput = checkSyntax;
-  noticeChange = (node) => node.path === path && node.stat.mzxid > base.stat.mzxid
+  noticeChange = (node) => node.path === path && node.stat.mzxid > base.stat.mzxid && !isSaving
     && update(notice, warning("Another client has changed the data since you started editing."));
   write();
 };
@@ -172,24 +204,37 @@ const countNodes = async (path, signal, onProgress) => {
 
 export const remove = async (node) => {
   const { path, stat } = node;
-  const [summary, counting] = [make("p", { role: "status" }), new AbortController()];
+  const summary = make("p", { role: "status" });
+  const counting = new AbortController();
   const typed = stat.num_children > 0 && input({ required: true });
+  const plan = scrolling("div", "The plan", summary);
+  plan.classList.add("plan");
+  plan.classList.toggle("long", Boolean(typed) || stat.ephemeral_owner !== "0x0");
   const submit = make("button", { className: "danger", disabled: true }, "Delete");
   const force = typed && parent(parent(path)) === TOP && input({ type: "checkbox", required: true });
-  const fields = [summary, typed && labelled(`Type ${visible(nameOf(path))} to confirm`, typed),
+  const fields = [plan, typed && labelled(`Type ${visible(nameOf(path))} to confirm`, typed),
     force && make("label", { className: "option" }, force, "It is directly below its cell; delete it anyway")];
   let nodes = 1;
+  const query = () => ({ ...ifUnchanged(node), nodes, force_top: Boolean(force) });
   const opened = ask(`Delete ${path}?`, fields, submit, async () => {
     if (typed && ![nameOf(path), visible(nameOf(path))].includes(typed.value)) throw new Error("That is not the name of the node.");
-    await writeNode("Deleted", path, { method: "DELETE", query: { ...ifUnchanged(node), nodes, force_top: Boolean(force) } });
+    await writeNode("Deleted", path, { method: "DELETE", query: query() });
     location.hash = addressOfNode(parent(path));
   });
   opened.addEventListener("close", () => counting.abort());
   try {
     summary.textContent = "Counting";
     if (typed) nodes = await countNodes(path, counting.signal, (seen) => (summary.textContent = `Counting: ${counted(seen, "node")}`));
-    const undo = fleet.journal ? "zk undo restores nodes, unless they are ephemeral or their ACL is masked." : "It cannot be undone.";
-    summary.textContent = `This deletes ${counted(nodes, "node")}. ${undo}`;
+    const { warnings } = await requestNode("zk", path, { method: "DELETE", query: { ...query(), dry_run: true }, signal: counting.signal });
+    const sentences = [
+      `This deletes ${counted(nodes, "node")}.`,
+      !fleet.journal && "It cannot be undone.",
+      fleet.journal && warnings.length === 0 && "zk undo restores nodes.",
+      // Some of them may be out of view.
+      warnings.length > 0 && `Read ${counted(warnings.length, "warning")} first:`,
+    ];
+    summary.textContent = sentences.filter(Boolean).join(" ");
+    plan.append(...warnings.map(warning));
     Object.assign(submit, { disabled: false, textContent: `Delete ${counted(nodes, "node")}` });
   } catch (error) {
     summary.textContent = visible(error.message);

@@ -7,6 +7,7 @@ import { currentUser, setCredentials } from "./api.js";
 import { clientsView } from "./clients.js";
 import { compareView } from "./compare.js";
 import { ask, button, byId, dialog, faint, fill, input, labelled, link, make, table, update, visible, warning } from "./dom.js";
+import { forgetWrite } from "./editor.js";
 import { POLL_INTERVAL, cellNamed, fleet, hasEvents, isConnecting, isDown, isSilent, reconnect, refreshers, startPolling } from "./fleet.js";
 import { locksView } from "./locks.js";
 import { forgetDirectory, nodeView } from "./node.js";
@@ -123,6 +124,7 @@ const switchUser = (user, password) => {
   setCredentials(user, password);
   forgetDirectory();
   forgetTree();
+  forgetWrite();
   drawUser();
   show();
   reconnect();
