@@ -123,6 +123,36 @@ module.exports = {
     await inspect(page, "keys");
   },
 
+  async verdicts_name_a_path_that_does_not_exist(browser) {
+    put("/zk/nyc/spelled", "");
+    const { url } = await gateway();
+    for (const [view, control] of [["search&name=x", "No results"], ["usage", "0 B of data in 1 node"], ["locks", "0 in use"]]) {
+      const page = await open(browser, `${url}#/zk/*/spelled?view=${view}`);
+      await page.shows(control);
+      await page.enter("/zk/nyc/speled");
+      await page.shows("/zk/nyc/speled: no such node");
+      assert.doesNotMatch(await page.view.innerText(), /No results|0 B|0 in use/);
+    }
+  },
+
+  async verdicts_name_a_cell_that_is_down(browser) {
+    ["nyc", "sjc", "global"].forEach((cell) => put(`/zk/${cell}/everywhere`, "same"));
+    const { url } = await gateway([], { lax: `127.0.0.1:${await freePort()}` });
+    const page = await open(browser, `${url}#/zk/*/everywhere`);
+    await page.shows("Found in 3 of 3 cells, with equal data. Not compared: lax (down).");
+  },
+
+  async verdicts_leave_out_ignored_fields(browser) {
+    ["nyc", "sjc", "global"].forEach((cell) => put(`/zk/${cell}/sited`, JSON.stringify({ site: cell, pool: 20 })));
+    const page = await open(browser, `${(await gateway()).url}#/zk/*/sited`);
+    await page.shows("with 3 different values");
+    await page.getByLabel("Ignore fields").pressSequentially("site\n");
+    await page.shows("with no difference in the compared fields");
+    assert.equal(await page.view.locator(".added, .varies").count(), 0);
+    put("/zk/sjc/sited", JSON.stringify({ site: "sjc", pool: 80 }));
+    await page.shows("with 2 different values");
+  },
+
   async a_wildcard_shows_all_cells_side_by_side_with_differences(browser) {
     const settings = (pool) => JSON.stringify({ database: "db.internal", pool, timeout_ms: 250 });
     ["nyc", "global"].forEach((cell) => put(`/zk/${cell}/app/config`, settings(20)));

@@ -238,6 +238,7 @@ async fn send_locks(search: &mut CellSearch) {
             Err(err) if err.kind() == ErrorKind::NoNode => continue,
             Err(err) => WhoReport { places: Vec::new(), failed: vec![err] },
         };
+        search.nodes += 1;
         for item in nodes::who_items(&report) {
             search.send("item", item).await;
         }

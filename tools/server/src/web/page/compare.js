@@ -17,32 +17,58 @@ const MAX_RECHECKED = 1 << 16;
 /** Groups nodes with equal data. The largest group comes first. */
 const variants = (nodes) => [...Map.groupBy(nodes, ({ sha256 }) => sha256).values()].sort((one, other) => other.length - one.length);
 
-/** Explains why a cell has no nodes. */
-const absence = (cell, result) => {
-  if (isDown(cell)) return isSilent(cell) ? badge("no reply", "degraded") : badge("down", "down");
-  if (!result) return badge("loading", "");
-  return result.errors.length > 0 ? badge("unknown", "degraded") : badge("missing", "degraded");
-};
-
 /** The nodes of the cells that are up. What a cell had before it went down is no longer a fact. */
 const nodesOf = (results) => [...results].flatMap(([cell, result]) => (isDown(cell) ? [] : result?.items ?? []));
+
+/** Returns why `cell` is not compared, or null if it is. */
+const obstacle = (cell, result) => {
+  if (isDown(cell)) return isSilent(cell) ? "no reply" : "down";
+  if (!result) return "loading";
+  return result.errors.length > 0 && result.items.length === 0 ? "unknown" : null;
+};
+
+/** Explains why a cell has no nodes. */
+const absence = (cell, result) => {
+  const why = obstacle(cell, result) ?? "missing";
+  return badge(why, { down: "down", loading: "" }[why] ?? "degraded");
+};
+
+/** Returns how many different values `nodes` have in the compared fields, or null if `drift` does not cover them all. */
+const countValues = (nodes, drift) => {
+  const cells = nodes.map(({ path }) => cellOf(path));
+  if (!drift || drift.truncated || !cells.every((cell) => drift.cells.includes(cell))) return null;
+  const valuesOf = (cell) => drift.fields.map(({ values }) => values.findIndex((one) => one.cells.includes(cell))).join();
+  return new Set(cells.map(valuesOf)).size;
+};
+
+/** Says in how many cells the node is, how it differs, and which cells are unknown. */
+const summaryOf = (results, nodes, variantCount, valueCount) => {
+  const skipped = [...results].filter((one) => obstacle(...one)).map((one) => `${one[0]} (${obstacle(...one)})`);
+  let verdict = `, with ${valueCount ?? variantCount} different values`;
+  if (variantCount < 2) verdict = nodes.length > 1 ? ", with equal data" : "";
+  else if (valueCount === 1) verdict = ", with no difference in the compared fields";
+  const rest = skipped.length > 0 ? ` Not compared: ${skipped.join(", ")}.` : "";
+  return make("p", { className: "summary" }, `Found in ${nodes.length} of ${counted(results.size - skipped.length, "cell")}${verdict}.${rest}`);
+};
 
 const sideBySide = (results, below, isGrouped, drift) => {
   const nodes = nodesOf(results);
   const groups = variants(nodes);
+  const valueCount = countValues(nodes, drift);
+  const isAlike = valueCount === 1;
   const linesOf = ([node]) => node.decoded.text.replace(/\n$/, "").split("\n", MAX_LINES);
   const reference = groups.length > 0 ? linesOf(groups[0]) : [];
-  const diffs = groups.map((group) => diff(reference, linesOf(group)));
+  const diffs = groups.map((group) => diff(isAlike ? linesOf(group) : reference, linesOf(group)));
   const varying = new Set(diffs.flat().filter(({ kind }) => kind === "-").map(({ from }) => from));
   diffs[0] = reference.map((text, index) => ({ kind: varying.has(index) ? "~" : " ", text }));
   const outliers = new Set(drift?.fields.flatMap(({ values }) => values.filter(({ outlier }) => outlier).flatMap(({ cells }) => cells)));
   const column = (group) => {
     const [{ stat, decoded, path }] = group;
     const index = groups.findIndex((one) => one.includes(group[0]));
-    const looksEqual = index > 0 && diffs[index].every(({ kind }) => kind === " ");
+    const looksEqual = index > 0 && !isAlike && diffs[index].every(({ kind }) => kind === " ");
     return make("section", { className: "card", ariaLabel: cellOf(path) },
       make("h2", {}, group.map((node) => link(addressOfNode(node.path), cellOf(node.path))),
-        groups.length > 1 && index === 0 && badge(groups[1].length < groups[0].length ? "most common" : "reference", ""),
+        groups.length > 1 && !isAlike && index === 0 && badge(groups[1].length < groups[0].length ? "most common" : "reference", ""),
         outliers.has(cellOf(path)) && badge("outlier", "degraded")),
       make("p", { className: "faint" }, [size(stat.data_length), ...decoded.formats].join(", "), group.length === 1
         && [`, version ${stat.version}, ${counted(stat.num_children, "child", "children")}, changed `, age(stat.mtime), " ago"]),
@@ -58,8 +84,7 @@ const sideBySide = (results, below, isGrouped, drift) => {
     if (!node) return [empty(cell, result)];
     return isGrouped ? groups.filter(([first]) => first === node).map(column) : [column([node])];
   });
-  const verdict = ["", nodes.length > 1 ? ", with equal data" : ""][groups.length] ?? `, with ${groups.length} different values`;
-  return [make("p", { className: "summary" }, `Found in ${nodes.length} of ${counted(results.size, "cell")}${verdict}.`),
+  return [summaryOf(results, nodes, groups.length, valueCount),
     nodes.some(({ stat }) => stat.num_children > 0) && faint("Children are not compared, unless you include descendants."),
     drift && fieldTable(drift), make("div", { className: "columns" }, columns)];
 };
@@ -135,8 +160,8 @@ const sideBySideView = ({ pattern, parameters }, query, below, signal) => {
   const compareFields = async (aborted) => {
     const current = hashes();
     if ((compared.isFinal && compared.hashes === current) || variants(nodesOf(results)).length < 2) return;
-    await loadDrift(query, aborted, ({ nodes }) => {
-      compared = { hashes: current, drift: nodes[0], isFinal: false };
+    await loadDrift(query, aborted, ({ nodes: [node], cells: covered, truncated }) => {
+      compared = { hashes: current, drift: node && { ...node, cells: covered, truncated }, isFinal: false };
       draw();
     });
     compared.isFinal = true;

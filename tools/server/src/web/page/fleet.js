@@ -165,8 +165,8 @@ export const loadCells = async (route, pattern, results, changed, signal, draw) 
       loading.get(cell).errors.push(error);
       hasOutage ||= unavailable;
     },
-    done: ({ cell }) => {
-      results.set(cell, loading.get(cell));
+    done: ({ cell, nodes }) => {
+      results.set(cell, { ...loading.get(cell), nodes });
       loading.delete(cell);
       drawSoon();
       endIfDone();

@@ -107,7 +107,9 @@ const lockTable = (results, showsAll) => {
 
 export const locksView = ({ pattern, path, parameters }, signal) => {
   const [results, content] = [new Map(), make("div", {})];
-  const draw = () => update(content, lockTable(results, toggle.checked));
+  const isMissing = ([cell, result]) => !isDown(cell) && result?.nodes === 0 && result.errors.length === 0;
+  const draw = () => update(content, results.size > 0 && [...results].every(isMissing)
+    ? warning(`${pattern}: no such node`) : lockTable(results, toggle.checked));
   const toggle = input({ type: "checkbox", checked: Boolean(parameters.all) });
   toggle.onchange = () => {
     setParameters({ all: toggle.checked });

@@ -8,8 +8,11 @@ import { address, addressOfNode } from "./paths.js";
 const MAX_ROWS = 2000;
 const MAX_ERRORS = 5;
 
-/** Runs a scan of `searches.rs` with `handlers` for its results. Returns its progress `element`, its `cells` and its `status`. */
-export const startScan = (route, query, signal, handlers) => {
+/**
+ * Runs a scan of `searches.rs` with `handlers` for its results. Returns its progress `element`, its `cells` and its
+ * `status`. The elements of the `results` are removed if no node matches the pattern.
+ */
+export const startScan = (route, query, signal, handlers, results) => {
   const [text, problems, cancelled] = [make("span", { className: "summary" }), make("div", {}), new AbortController()];
   const [nodes, running, errors] = [new Map(), new Set(), []];
   const cancel = button("Cancel", () => cancelled.abort());
@@ -33,6 +36,9 @@ export const startScan = (route, query, signal, handlers) => {
     state = cancelled.signal.aborted ? "Cancelled" : running.size > 0 || nodes.size === 0 ? "Failed" : `Read at ${time(Date.now())}`;
     cancel.remove();
     draw();
+    if (running.size > 0 || nodes.size === 0 || errors.length > 0 || [...nodes.values()].some((count) => count > 0)) return;
+    update(problems, warning(`${query.pattern}: no such node`));
+    results.forEach((element) => element.remove());
   });
   draw();
   return {
@@ -68,6 +74,6 @@ export const searchView = ({ pattern, parameters: { name = "", data = "" } }, si
     const cells = [link(addressOfNode(path), path), size(stat.data_length), age(stat.mtime), excerpt];
     results.querySelector("tbody").append(make("tr", {}, cells.map((cell, index) => make("td", { className: index % 3 ? "number" : "" }, cell))));
   };
-  const scan = startScan("search", { pattern, name, data }, signal, { node });
+  const scan = startScan("search", { pattern, name, data }, signal, { node }, [heading, results]);
   return { ...scan, element: make("div", {}, form, scan.element, heading, results), onShown };
 };

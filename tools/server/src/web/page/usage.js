@@ -62,7 +62,7 @@ export const usageView = ({ pattern, path: top, parameters }, signal) => {
     return make("label", { className: "option" }, make("input", { type: "radio", name: "by", checked: value === key, onchange }), `By ${value}`);
   };
   follow({});
-  const scan = startScan("usage", { pattern }, signal, { usage: (event) => cells.push(event) && draw() });
+  const scan = startScan("usage", { pattern }, signal, { usage: (event) => cells.push(event) && draw() }, [content]);
   const choices = make("p", { className: "choices" }, ["bytes", "nodes"].map(choice));
   return { ...scan, element: make("div", {}, choices, scan.element, content) };
 };
