@@ -37,6 +37,15 @@ impl Stop {
     pub(crate) fn usage(argument: &str, why: impl Into<String>) -> Self {
         Stop::Usage(Error::new("", argument, ErrorKind::BadArguments).with_detail(why))
     }
+
+    /// Returns the cause, for a server, which has no `Context` to report it.
+    #[cfg(feature = "servers")]
+    pub(crate) fn into_error(self) -> Error {
+        match self {
+            Stop::Output(err) => Error::from(ErrorKind::Io).with_cause(err),
+            Stop::Usage(err) | Stop::Failed(err) => err,
+        }
+    }
 }
 
 impl From<Error> for Stop {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use zkcells::internal::MAX_REQUEST;
-use zkcells::{CacheOptions, CellName, Cells, Error, Tls};
+use zkcells::{Acl, CacheOptions, CellName, Cells, Error, Tls};
 use zkcells_test_server::Limits;
 use zkcells_test_server::internal::ListenerTls;
 use zkcells_wire::frame;
@@ -205,6 +205,14 @@ impl GatewayBuilder {
     /// All other logins are read-only, and so are tokens without a name.
     pub fn with_http_writer(mut self, name: impl Into<String>) -> Self {
         self.web.writers.push(name.into());
+        self
+    }
+
+    /// Sets the ACL of the nodes that [writes through HTTP](Self::with_http_writes) create.
+    ///
+    /// By default, that is the cell's `acl`, or else the ACL of a protected parent.
+    pub fn with_http_acl(mut self, acl: Vec<Acl>) -> Self {
+        self.web.acl = acl;
         self
     }
 

@@ -12,6 +12,7 @@ use zkcells::internal::{Backoff, Rebase};
 use zkcells::{Cells, Conn, Error, ErrorKind, Mode, Pending, ScopedConn, Stat, Version, ZkPath};
 use zkcells_change::executor::{Approval, Assessed, Execution, Proposal};
 use zkcells_change::journal::{Change, Tree};
+use zkcells_change::new_acls::NewAcls;
 use zkcells_change::rollout::{
     CellOutcome, Edit, Plan, PlanAge, Unsupervised, cell_name, plan_removal_of_at_most,
     read_with_acl,
@@ -187,9 +188,13 @@ impl Job {
         // The pin records the identity of the cell's tree. It is taken before the plan, so that nothing is written if
         // another tree replaces the planned one.
         let pin = TreePin::take(conn, path).await?;
-        let plan = self.plan(conn).await?;
+        let mut plan = self.plan(conn).await?;
         let age = if plan.len() == 1 { PlanAge::JustRead } else { PlanAge::Unknown };
         let cell_depth = top.components().count();
+        let mut new_acls = NewAcls::new(self.writer.site.cells(), cell_depth);
+        new_acls.stated.clone_from(&self.writer.site.options.acl);
+        new_acls.credentials = Some(Vec::from_iter(self.writer.source.auth.clone()));
+        new_acls.apply(conn, &mut plan).await?;
         let place = place_of(&self.writer.site.cells(), cell_depth, path)
             .ok_or_else(|| Error::new("", path, ErrorKind::UnknownCell))?;
         let tree = Tree {

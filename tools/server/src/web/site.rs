@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use zkcells::internal::CellConfig;
-use zkcells::{Auth, CacheOptions, Cells, Error};
+use zkcells::{Acl, Auth, CacheOptions, Cells, Error};
 use zkcells_change::journal::Journal;
 use zkcells_test_server::internal::{ClientLog, ListenerTls, Warnings};
 
@@ -44,6 +44,8 @@ pub(crate) struct WebOptions {
     pub(crate) writes: Option<CellsOption>,
     /// The logins that may write; empty for all.
     pub(crate) writers: Vec<String>,
+    /// The ACL of new nodes; empty if none is stated.
+    pub(crate) acl: Vec<Acl>,
     /// Whether `GET /v1/traffic` is off.
     pub(crate) hides_traffic: bool,
     pub(crate) allowed_hosts: Vec<String>,

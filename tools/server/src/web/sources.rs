@@ -63,6 +63,7 @@ pub(super) struct HttpSource {
     pub(super) conn: CachedConn,
     /// The user name of the credentials.
     pub(super) user: Option<String>,
+    pub(super) auth: Option<Auth>,
     /// Broadcasts changed paths to the `/v1/changes` streams.
     pub(super) changes: broadcast::Sender<ZkPath>,
     /// The bytes that this cache reserves.
@@ -164,7 +165,9 @@ impl HttpSource {
             Arc::new(UserDialer { inner: default_dialer(None), settings: settings.clone() });
         let uncached = Arc::new(MetaConn::from_cache(ConnCache::with_dialer(cells, dialer)));
         let auth = settings.auth;
-        let user = auth.and_then(|auth| Some(auth.secret.expose().split_once(':')?.0.to_string()));
+        let user = auth
+            .as_ref()
+            .and_then(|auth| Some(auth.secret.expose().split_once(':')?.0.to_string()));
         let users = if user.is_some() { MAX_USERS as u64 } else { 1 };
         let max_bytes = cache.max_bytes() / BUDGET_SHARE / users;
         let changes = broadcast::Sender::new(MAX_BUFFERED_CHANGES);
@@ -186,6 +189,7 @@ impl HttpSource {
             uncached,
             conn,
             user,
+            auth,
             changes,
             reserved_bytes: max_bytes,
             gateway_bytes: cached_bytes.clone(),

@@ -369,3 +369,17 @@ async fn a_stat_that_fails_is_not_a_missing_node() {
     }
     assert_eq!(statuses, [200, 503, 404]);
 }
+
+#[tokio::test]
+async fn a_new_node_is_no_more_open_than_its_parent() {
+    for (option, top) in [("--config", "/v1/zk/nyc"), ("--server", "/v1/zk/local/zk/nyc")] {
+        let ui = Ui::start_with(option).await;
+        let private = vec![Acl::new(Perms::ALL, "ip", "127.0.0.1")];
+        ui.admin.set_acl("/zk/nyc/app", private.clone(), Version::Any).await.unwrap();
+        for (path, expected) in [("app/key", private), ("open", Acl::open())] {
+            let (status, reply) = ui.send(&format!("PUT {top}/{path}"), "word").await;
+            assert_eq!(status, 200, "{reply}");
+            assert_eq!(ui.admin.acl(format!("/zk/nyc/{path}")).await.unwrap().0, expected);
+        }
+    }
+}

@@ -183,7 +183,7 @@ export const edit = (opened) => {
 export const create = ({ path }) => {
   const name = input({ required: true, pattern: "[^\\/]+", title: "A name without a slash" });
   const data = make("textarea", { rows: 6, spellcheck: false, autocomplete: "off" });
-  ask(`New child of ${path}`, [labelled("Name", name), labelled("Data", data), faint("It gets the cell's default ACL, not its parent's.")],
+  ask(`New child of ${path}`, [labelled("Name", name), labelled("Data", data), faint("It gets the configured ACL, or else the ACL of a protected parent.")],
     make("button", { className: "primary" }, "Create"), async () => {
       await writeNode("Created", `${path}/${name.value}`, { method: "PUT", body: data.value });
       location.hash = addressOfNode(`${path}/${name.value}`);

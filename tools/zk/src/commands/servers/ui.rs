@@ -10,6 +10,8 @@ use zkcells_server::{CellsOption, Gateway, GatewayBuilder};
 use super::access::{ExposureArgs, LoginArgs};
 use super::listen_tls::ListenTlsArgs;
 use super::{StopSignals, at, print};
+use crate::change::NewAclArgs;
+use crate::exit::Stop;
 use crate::sys::command::open_in_browser;
 
 /// The arguments of `zk ui`.
@@ -24,6 +26,7 @@ Examples:
   zk ui                          all configured cells
   zk --server zk1:2181 ui        one ensemble
   zk ui --write                  with an editor")]
+#[command(mut_arg("acl", |arg| arg.requires("write")))]
 pub(crate) struct UiArgs {
     /// Serve HTTP at this address; the port 0 picks a free one
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:8080")]
@@ -34,6 +37,8 @@ pub(crate) struct UiArgs {
     /// With --write: let only these logins write; all others are read-only
     #[arg(long, value_name = "NAMES", value_delimiter = ',', requires = "write")]
     writers: Vec<String>,
+    #[command(flatten)]
+    new_acl: NewAclArgs,
     /// Do not open a browser. Without a terminal, none is opened anyway
     #[arg(long)]
     no_open: bool,
@@ -84,6 +89,7 @@ pub(super) async fn run(
     let scheme = if tls.is_some() { "https" } else { "http" };
     let options = args.login.apply(Gateway::builder(cells).without_top());
     let options = if args.write { options.with_http_writes(cells_option) } else { options };
+    let options = options.with_http_acl(args.new_acl.parse().map_err(Stop::into_error)?);
     let options = args.writers.iter().fold(options, GatewayBuilder::with_http_writer);
     let options = if args.no_top { options } else { options.with_http_traffic() };
     let options = root.into_iter().fold(options, GatewayBuilder::with_root);
