@@ -3,6 +3,7 @@
 //! `tools/tests/data/zoo-cfg-cases` has an example of each, and is also run against that parser.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use zkcells_wire::membership::Member;
 
@@ -134,7 +135,19 @@ impl<'a> Settings<'a> {
     }
 
     pub(super) fn client_port(&self) -> Option<u16> {
-        self.value("clientPort")?.parse().ok()
+        self.value("clientPort")?.parse().ok().filter(|port| *port != 0)
+    }
+
+    /// Returns the ids of the server lines whose client address is not `clientPortAddress`, if that is an IP address.
+    pub(super) fn ids_with_other_address(&self) -> Vec<u64> {
+        let own = self.value("clientPortAddress").and_then(|it| it.parse::<IpAddr>().ok());
+        let Some(own) = own.filter(|own| !own.is_unspecified()) else { return Vec::new() };
+        let members = self.server_lines().flat_map(|(key, value)| parse_server_line(key, value));
+        let differs = |member: &Member| match &member.client_host {
+            Some(host) => host.parse::<IpAddr>().is_ok_and(|host| host != own),
+            None => member.client_port.is_some(),
+        };
+        members.filter(differs).map(|member| member.id).collect()
     }
 
     /// Whether the server runs as a member of an ensemble.
@@ -147,6 +160,12 @@ impl<'a> Settings<'a> {
     pub(super) fn why_unchecked(&self) -> Option<String> {
         if self.membership().any(|(key, _)| is_hierarchical(key)) {
             return Some("groups and weights are not checked".into());
+        }
+        if let Some((key, _)) = self.server_lines().find(|(_, it)| it.matches(';').count() > 1) {
+            return Some(format!(
+                "{} has a TLS port, which only newer servers accept",
+                printable(key)
+            ));
         }
         let (key, _) = self.server_lines().find(|(_, value)| value.contains('|'))?;
         Some(format!(
@@ -247,6 +266,10 @@ fn is_hierarchical(key: &str) -> bool {
 }
 
 fn parse_server_line(key: &str, value: &str) -> Result<Member, String> {
+    // ZooKeeper trims other values, but not these.
+    if value.ends_with([' ', '\t']) {
+        return Err("it ends with a space".into());
+    }
     // ZooKeeper ignores the case of the role.
     let member: Member = format!("{key}={}", value.to_lowercase()).parse()?;
     if member.quorum_port == member.election_port {

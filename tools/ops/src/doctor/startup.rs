@@ -49,6 +49,8 @@ pub struct ServerConfig {
     members: BTreeMap<u64, Option<u16>>,
     /// Its `clientPort`.
     client_port: Option<u16>,
+    /// The server lines whose client address is not its `clientPortAddress`.
+    ids_with_other_address: Vec<u64>,
     /// Whether it runs as a member of an ensemble, and so needs `myid` and the files with epochs.
     is_member: bool,
     /// Its `snapshot.trust.empty`, with which it starts from logs alone.
@@ -89,6 +91,7 @@ impl ServerConfig {
             log_dir: path("dataLogDir"),
             members: parsed.members(),
             client_port: parsed.client_port(),
+            ids_with_other_address: parsed.ids_with_other_address(),
             is_member,
             trusts_logs_alone,
             mistakes: parsed.mistakes(),
@@ -163,6 +166,9 @@ pub(super) fn check(
     if let Some(config) = config.filter(|it| it.is_member) {
         obstacles.check_id(&id_file, id, config);
     }
+    if let Some((config, id)) = config.zip(id) {
+        obstacles.check_client_address(id, config);
+    }
     if config.map_or(has_epochs, |config| config.is_member) {
         obstacles.check_epochs(&directory.join("version-2"), last_zxid);
     }
@@ -228,18 +234,27 @@ impl Obstacles {
             return self.add(format!("{} is missing", file.display()), ID_ADVICE);
         }
         let Some(id) = id.filter(|_| !config.members.is_empty()) else { return };
-        match (config.members.get(&id), config.client_port) {
-            (None, _) => {
-                let ids = listed(config.members.keys());
-                let evidence =
-                    format!("{} is {id}, but the server lines have {ids}", file.display());
-                self.add(evidence, ID_ADVICE);
-            }
-            (Some(Some(in_line)), Some(port)) if *in_line != port => self.add(
+        if !config.members.contains_key(&id) {
+            let ids = listed(config.members.keys());
+            let evidence = format!("{} is {id}, but the server lines have {ids}", file.display());
+            self.add(evidence, ID_ADVICE);
+        }
+    }
+
+    /// Checks that the line of the server `id` agrees with `clientPort` and `clientPortAddress`, even if it is alone.
+    fn check_client_address(&mut self, id: u64, config: &ServerConfig) {
+        let in_line = config.members.get(&id).copied().flatten();
+        let Some((in_line, port)) = in_line.zip(config.client_port) else { return };
+        if in_line != port {
+            self.add(
                 format!("clientPort is {port}, but server.{id} has the client port {in_line}"),
                 "remove clientPort from zoo.cfg, or make both equal",
-            ),
-            _ => {}
+            );
+        } else if config.ids_with_other_address.contains(&id) {
+            self.add(
+                format!("server.{id} has another client address than clientPortAddress"),
+                "remove clientPortAddress from zoo.cfg, or make both equal",
+            );
         }
     }
 
