@@ -337,7 +337,24 @@ fn the_missing_parents_of_a_protected_node_let_no_stranger_replace_it() {
     assert_eq!(acl("/open"), "world:anyone:rwdca\n");
     assert_eq!(acl("/zk/nyc/a"), "sasl:ann:rwdca,world:anyone:wc\n");
     for shared in ["/", "/zk", "/zk/nyc"] {
-        assert_eq!(acl(shared), "world:anyone:rwc,sasl:ann:rwdca\n", "{shared}");
+        assert_eq!(acl(shared), "world:anyone:rc,sasl:ann:rwdca\n", "{shared}");
+    }
+}
+
+#[test]
+fn the_missing_root_of_a_snapshot_keeps_an_administrator() {
+    for (entry, expected) in [
+        (r#"["world","anyone",1]"#, "world:anyone:rwdca\n"),
+        (r#"["world","anyone",2]"#, "world:anyone:rwdca\n"),
+        (r#"["sasl","ann",3]"#, "world:anyone:rc,sasl:ann:rwdca\n"),
+    ] {
+        let work = Workdir::new("");
+        let node = format!(r#"{{"path":"/app","acl":[{entry}]}}"#);
+        assert_eq!(
+            restore(&work, r#""roots":["/app"]"#, &[&node], &["--data-dir", "d"]).0,
+            Some(0)
+        );
+        assert_eq!(work.run(&["--offline", "d", "acl", "get", "/"]).1, expected, "{entry}");
     }
 }
 
