@@ -96,7 +96,8 @@ impl<'a> Entries<'a> {
         let priority = self.iter().map(|entry| entry.priority).min()?;
         let preferred = self.iter().filter(|entry| entry.priority == priority);
         let is_only_host = |entry: &ServiceEntry| !entry.host.is_empty() && !has_address(entry);
-        if !preferred.clone().all(is_only_host) || self.iter().any(|entry| !entry.txt.is_empty()) {
+        // The texts of a standby must not send all clients to it.
+        if !preferred.clone().all(|entry| is_only_host(entry) && entry.txt.is_empty()) {
             return None;
         }
         let entry = preferred.min_by_key(|_| fastrand::u32(..))?;
@@ -107,7 +108,8 @@ impl<'a> Entries<'a> {
     ///
     /// An address has no priority in DNS, so those of a standby are left out.
     pub(super) fn host_records(&self, kind: Kind) -> Vec<Record> {
-        let priority = self.iter().filter(|it| has_address(it)).map(|it| it.priority).min();
+        let hosts = self.iter().filter(|it| has_address(it) || !it.host.is_empty());
+        let priority = hosts.map(|it| it.priority).min();
         let preferred = self.iter().filter(|entry| Some(entry.priority) == priority);
         let mut records: Vec<_> = preferred.flat_map(|it| address_records(it, kind)).collect();
         for entry in self.iter().filter(|_| kind.includes(Kind::Txt)) {

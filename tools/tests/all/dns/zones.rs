@@ -270,16 +270,20 @@ async fn no_srv_record_leads_to_the_port_of_another_address() {
 #[tokio::test]
 async fn addresses_leave_out_a_standby() {
     let spares = || vec![standby(ip("10.0.0.2")), standby(ip("::2"))];
+    let mut noted = standby(ip("10.0.0.2"));
+    noted.txt.push("spare".into());
     let zone = zone_of(vec![
         ("/zk/nyc/ns/api", vec![ip("10.0.0.1")]),
         ("/zk/sjc/ns/api", spares()),
         ("/zk/nyc/ns/db", vec![ServiceEntry::host("db.example")]),
         ("/zk/sjc/ns/db", spares()),
         ("/zk/sjc/ns/alone", spares()),
+        ("/zk/nyc/ns/noted", vec![ServiceEntry::host("db.example"), noted]),
     ])
     .await;
     assert_eq!(data(&zone, "api.zk", Kind::Any), [RecordData::A([10, 0, 0, 1].into())]);
     assert_eq!(data(&zone, "db.zk", Kind::A), [RecordData::Cname("db.example".into())]);
+    assert_eq!(data(&zone, "noted.zk", Kind::A), [RecordData::Cname("db.example".into())]);
     assert_eq!(data(&zone, "alone.zk", Kind::Any).len(), 2);
 }
 
