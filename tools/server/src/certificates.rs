@@ -23,7 +23,7 @@ impl Certificates {
         if cell.tls.as_ref().is_none_or(|tls| tls.cert.is_none()) {
             return Ok(());
         }
-        Err(Error::from(ErrorKind::Config).with_detail(format!(
+        Err(Error::new("serve", Cells::path_of(&cell.name), ErrorKind::Config).with_detail(format!(
             "{} has a client certificate, whose permissions every user of the port would get; {remedy}",
             cell.name
         )))

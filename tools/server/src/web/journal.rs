@@ -171,7 +171,14 @@ impl Job {
             Write::Delete if expected.is_subtree() => {
                 plan = plan_removal_of_at_most(conn, path, expected.nodes.unwrap_or(1)).await?;
             }
-            Write::Delete => plan.push(Edit::Delete(read_with_acl(conn, path).await?)),
+            Write::Delete => {
+                let node = read_with_acl(conn, path).await?;
+                if expected.dry_run && node.stat.num_children > 0 {
+                    let err = Error::new("", path, ErrorKind::NotEmpty);
+                    return Err(err.with_detail("pass nodes=N to delete its children, too"));
+                }
+                plan.push(Edit::Delete(node));
+            }
         }
         // The top of a subtree is deleted last.
         if let Some(Edit::Set { before, .. } | Edit::Delete(before)) =

@@ -45,6 +45,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use zkcells::{Error, ErrorKind};
+use zkcells_change::new_acls;
 use zkcells_test_server::internal::{AllowedHosts, Service, check_host};
 
 use self::site::Site;
@@ -191,6 +192,7 @@ fn error_reply(err: &Error) -> Failure {
         | ErrorKind::BadPattern
         | ErrorKind::BadArguments
         | ErrorKind::BadData
+        | ErrorKind::InvalidAcl
         | ErrorKind::NoChildrenForEphemerals => StatusCode::BAD_REQUEST,
         ErrorKind::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
         _ => StatusCode::SERVICE_UNAVAILABLE,
@@ -203,6 +205,7 @@ fn describe(err: &Error) -> String {
     match err.kind() {
         // The detail says what has become of the nodes.
         _ if err.may_have_applied() => err.to_string(),
+        _ if err.detail().is_some_and(|why| why.ends_with(new_acls::ADVICE)) => err.to_string(),
         ErrorKind::UnknownCell if err.path().split('/').nth(2) == Some("local") => {
             err.clone().with_detail("this gateway does not know its local cell").to_string()
         }

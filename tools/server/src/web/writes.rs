@@ -1,6 +1,7 @@
 //! The `PUT` and `DELETE` handlers for `/v1/zk/…`. Only `zk ui` has them, and they write through the [journal].
 
 use axum::extract::State;
+use axum::http::StatusCode;
 use axum::{Extension, Json};
 use bytes::Bytes;
 use serde_json::{Value, json};
@@ -9,7 +10,7 @@ use super::admission::HttpUser;
 use super::extract::{NodePath, Params, Source};
 use super::journal::{self, Write, Written};
 use super::writer::{Expected, Writer};
-use super::{AppState, Reply, error_reply};
+use super::{AppState, Reply, error_reply, failure};
 
 /// Sets the data of a node; without a version, creates it.
 pub(super) async fn put(
@@ -20,6 +21,9 @@ pub(super) async fn put(
     Params(expected): Params<Expected>,
     body: Bytes,
 ) -> Reply<Json<Value>> {
+    if expected.dry_run {
+        return Err(failure(StatusCode::BAD_REQUEST, "only a DELETE takes dry_run"));
+    }
     let writer = Writer { site: app.site, user, source };
     let write = if expected.version.is_some() { Write::Set(body) } else { Write::Create(body) };
     let written = journal::write(writer, &path, write, expected).await;

@@ -383,3 +383,23 @@ async fn a_new_node_is_no_more_open_than_its_parent() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_refused_write_or_dry_run_says_how_to_proceed() {
+    let ui = Ui::start().await;
+    ui.admin
+        .set_acl("/zk/nyc/app/config", [Acl::world(Perms::CREATE)], Version::Any)
+        .await
+        .unwrap();
+    for (line, expected, advice) in [
+        ("PUT /v1/zk/nyc/app/config/key", 403, "--acl"),
+        ("PUT /v1/zk/nyc/app/new?dry_run=true", 400, "DELETE"),
+        ("DELETE /v1/zk/nyc/app?dry_run=true", 409, "children"),
+    ] {
+        let (status, reply) = ui.send(line, "").await;
+        assert!(
+            status == expected && reply.to_string().contains(advice),
+            "{line}: {status} {reply}"
+        );
+    }
+}
