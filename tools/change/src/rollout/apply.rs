@@ -172,6 +172,7 @@ async fn compare_page(
     let protected = protected.collect();
     add_acls(conn, protected).await?;
     let mut applied = Vec::new();
+    let mut gone = Vec::new();
     let mut conflicts = Vec::new();
     for ((index, edit), node) in open.into_iter().zip(nodes) {
         let is_unknown = progress.state(index) == EditState::Unknown;
@@ -189,8 +190,9 @@ async fn compare_page(
         let node = node?;
         let node = node.as_ref();
         // A transaction would fail as a whole without that node.
-        let is_gone = node.is_none() && !plan.is_atomic && progress.may_be_gone(edit);
-        if is_gone || (is_unknown && is_result_of(edit, node)) {
+        if node.is_none() && !plan.is_atomic && progress.may_be_gone(edit) {
+            gone.push(index);
+        } else if is_unknown && is_result_of(edit, node) {
             applied.push(index);
             if let (Edit::SetAcl { .. }, Some(node)) = (edit, node) {
                 progress.note_own_acl(&node.path, &node.stat);
@@ -226,6 +228,7 @@ async fn compare_page(
         applied = (0..plan.edits.len()).collect();
     }
     progress.advance(applied, EditState::Applied, supervisor);
+    progress.settle_gone(gone, supervisor);
     conflicts.into_iter().try_for_each(|(index, edit, why)| progress.skip(index, edit, why))
 }
 
@@ -493,7 +496,7 @@ impl CellWriter<'_> {
             // An earlier edit may have revoked the READ permission.
             let Ok(node) = node else { continue };
             if node.is_none() && progress.may_be_gone(edit) {
-                progress.advance(vec![index], EditState::Applied, self.supervisor);
+                progress.settle_gone(vec![index], self.supervisor);
             } else if !progress.may_apply(edit, node.as_ref()) {
                 progress.skip(index, edit, changed_since_plan(edit, node.as_ref()))?;
             }

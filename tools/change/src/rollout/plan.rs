@@ -166,7 +166,7 @@ impl Edit {
     }
 
     /// Returns the ACL of the node that the edit creates, if it creates one. It is empty for the default ACL.
-    pub(crate) fn new_acl(&self) -> Option<&[Acl]> {
+    pub fn new_acl(&self) -> Option<&[Acl]> {
         match self {
             Edit::Create(node) => Some(&node.acl),
             Edit::Blind(MultiOp::Create { options, .. }) => Some(&options.acl),

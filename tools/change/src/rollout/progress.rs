@@ -123,9 +123,19 @@ impl CellProgress {
         self.states.get(edit).copied().unwrap_or(EditState::Pending)
     }
 
-    /// Whether `edit` is a delete that counts as applied if its node is gone. An ephemeral node may have expired.
+    /// Whether `edit` is a delete that is no conflict if its node is gone. An ephemeral node may have expired.
     pub(super) fn may_be_gone(&self, edit: &Edit) -> bool {
         matches!(edit, Edit::Delete(node) if self.ignores_missing || node.stat.is_ephemeral())
+    }
+
+    /// Settles the deletes at `positions`, whose nodes are gone.
+    ///
+    /// One that was never sent is skipped, so that no rollback restores a node that another client has consumed.
+    pub(super) fn settle_gone(&mut self, positions: Vec<usize>, supervisor: &dyn Supervisor) {
+        let (sent, unsent) =
+            positions.into_iter().partition(|at| self.was_sent(*at) || !self.ignores_missing);
+        self.advance(sent, EditState::Applied, supervisor);
+        self.advance(unsent, EditState::Skipped, supervisor);
     }
 
     /// Whether the edit at this position may be in effect.
