@@ -303,8 +303,8 @@ mod real_time {
         let address = without_quorum.address();
         near.route(move |_| Route::ForwardTo(address));
         near.cut();
-        tokio::time::sleep(Duration::from_secs(8)).await;
-        assert_eq!(distant.sessions(), [session.id()]);
+        let moved = until("the move", || async { distant.sessions() == [session.id()] });
+        tokio::time::timeout(Duration::from_secs(12), moved).await.unwrap();
     }
 
     #[tokio::test]

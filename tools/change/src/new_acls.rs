@@ -25,6 +25,9 @@ use crate::rollout::{Edit, Edits, Plan, key_of};
 /// How many ACLs of parents are read at the same time.
 const MAX_CONCURRENT_READS: usize = 1000;
 
+/// The advice in each refusal.
+pub const ADVICE: &str = "state an ACL with --acl";
+
 /// The replies to reads of ACLs, by path.
 pub type ParentAcls = HashMap<ZkPath, Result<Vec<Acl>>>;
 
@@ -83,7 +86,10 @@ impl NewAcls {
         let ancestors = std::iter::successors(Some(dir.clone()), ZkPath::parent);
         let ancestors = ancestors.filter(|path| self.is_in_cell(path)).collect();
         let known = read_parent_acls(conn, ancestors).await;
-        Parents { rule: self, conn, planned: HashMap::new(), known, identities: None }
+        // Whoever creates the directory of a lock or a queue must be able to delete its children.
+        let is_missing = known.get(dir).is_some_and(Result::is_err);
+        let needed = if is_missing { Perms::DELETE } else { Perms::NONE };
+        Parents { rule: self, conn, planned: HashMap::new(), known, identities: None, needed }
             .acl_below(dir, dir)
             .await
     }
@@ -116,8 +122,14 @@ impl NewAcls {
         };
         let unread = wanted.keys().filter(is_unread).cloned().collect();
         let known = read_parent_acls(conn, unread).await;
-        let mut parents =
-            Parents { rule: self, conn, planned: survey.planned, known, identities: None };
+        let mut parents = Parents {
+            rule: self,
+            conn,
+            planned: survey.planned,
+            known,
+            identities: None,
+            needed: Perms::NONE,
+        };
         let mut inherited = HashMap::new();
         for (parent, child) in wanted {
             let acl = parents.acl_below(&parent, &child).await?;
@@ -219,16 +231,18 @@ struct Parents<'a> {
     known: ParentAcls,
     /// Who this client is, once that was needed.
     identities: Option<Vec<Identity>>,
+    /// What an inherited ACL must allow this client in any case.
+    needed: Perms,
 }
 
 impl Parents<'_> {
     /// Returns the ACL that `child` inherits from `dir` or its nearest ancestor; empty if strangers may use that.
     async fn acl_below(&mut self, dir: &ZkPath, child: &ZkPath) -> Result<Vec<Acl>> {
-        let refusal = |kind, why: &str| Error::new("", child, kind).with_detail(why);
-        let mut acl = match self.nearest_acl(dir).await {
+        let refusal =
+            |kind, why: &str| Error::new("", child, kind).with_detail(format!("{why} {ADVICE}"));
+        let acl = match self.nearest_acl(dir).await {
             Err(err) if err.kind() == ErrorKind::NoAuth => {
-                let why = "its parent is private, and its ACL cannot be read to inherit it; \
-                           authenticate (--auth), or state an ACL with --acl";
+                let why = "its parent is private, and its ACL cannot be read to inherit it; authenticate, or";
                 return Err(refusal(ErrorKind::NoAuth, why));
             }
             acl => acl?,
@@ -241,22 +255,18 @@ impl Parents<'_> {
         let is_superuser = identities.iter().any(|it| it.scheme == "super");
         let own = if is_superuser { Perms::ALL } else { permissions(&acl, identities) };
         if !own.has(Perms::CREATE) && !self.planned.contains_key(&key_of(dir)) {
-            let why = "the ACL of its parent does not list this client as a creator; \
-                       authenticate (--auth), or state an ACL with --acl if you may create it";
+            let why =
+                "the ACL of its parent does not list this client as a creator; authenticate, or";
             return Err(refusal(ErrorKind::NoAuth, why));
         }
-        if !own.has(Perms::ADMIN) && !own.has(Perms::READ | Perms::WRITE) {
-            let why = "it would inherit the ACL of its parent, which locks you out; state an ACL with --acl";
+        if !own.has(self.needed) || !(own.has(Perms::ADMIN) || own.has(Perms::READ | Perms::WRITE))
+        {
+            let why = "it would inherit the ACL of its parent, which locks you out;";
             return Err(refusal(ErrorKind::InvalidAcl, why));
         }
-        for entry in acl.iter_mut().filter(|entry| entry.is_hidden()) {
-            let why = "it would inherit the ACL of its parent, but servers hide the hash of another user in it; \
-                       state an ACL with --acl, or authenticate as an administrator of the parent";
-            let login = logins.iter().find(|(identity, _)| is_for(entry, identity));
-            let (identity, password) = login.ok_or_else(|| refusal(ErrorKind::InvalidAcl, why))?;
-            *entry = Acl::digest(entry.perms, &identity.user, password);
-        }
-        Ok(acl)
+        let why = "it would inherit the ACL of its parent, but servers hide a hash in it that is not yours; \
+                   authenticate as an administrator of the parent, or";
+        rebuilt(&acl, &logins).ok_or_else(|| refusal(ErrorKind::InvalidAcl, why))
     }
 
     /// Returns the ACL of the nearest node at or above `dir` that has one; empty if the cell has none.
@@ -295,6 +305,20 @@ impl Parents<'_> {
         }
         Ok(self.identities.as_deref().unwrap_or_default())
     }
+}
+
+/// Returns `acl` with its hidden hashes computed from `logins`, if those have all of them.
+fn rebuilt(acl: &[Acl], logins: &[(Identity, String)]) -> Option<Vec<Acl>> {
+    let rebuild = |entry: &Acl| {
+        if !entry.is_hidden() {
+            return Some(entry.clone());
+        }
+        let (identity, password) = logins.iter().find(|(identity, _)| is_for(entry, identity))?;
+        // While a password is being changed, two entries name the user, and either may have this one.
+        let is_only = acl.iter().filter(|other| is_for(other, identity)).count() == 1;
+        is_only.then(|| Acl::digest(entry.perms, &identity.user, password))
+    };
+    acl.iter().map(rebuild).collect()
 }
 
 /// Returns what `acl` allows a client with these `identities`.

@@ -196,7 +196,7 @@ impl CommonOptions {
             ("ZK_ALLOW_READ_ONLY", self.allow_read_only.then(|| "1".into())),
         ];
         ChildCells {
-            server: self.server.clone(),
+            server: self.path_servers.clone().or(self.server.clone()),
             names_cell: self.names_cell,
             config: self.config.clone(),
             cells: self

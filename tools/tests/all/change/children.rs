@@ -35,6 +35,7 @@ async fn a_child_gets_the_cells_of_its_parent() {
         ("true", "--config staging.json --auth digest:ann", "/zk/a", "/zk/a/cell", "b"),
         ("true", "--local-cell b", "/zk/a", "/zk/local/cell", "b"),
         ("true", &format!("--server {b}"), "", "/cell", "b"),
+        (&server_a, "", &format!("zk://{b}"), "/cell", "b"),
         (&server_a, "--config staging.json", "/zk/a", "/zk/a/cell", "b"),
         ("true", &format!("--server {b}"), "", "--config cells.json /zk/a/cell", "a"),
     ] {

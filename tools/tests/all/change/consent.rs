@@ -21,6 +21,8 @@ async fn a_repeated_rollout_first_checks_the_cells_that_have_the_change() {
         ("zk patch /zk/a/app/config pool=2 --check false --save again; zk apply again --yes", 1, "the check"),
         (&format!("zk --server {server} patch /app/config pool=2 --check false"), 1, "the check"),
         ("zk rm -f /zk/a/app/none --check false", 1, "the check"),
+        ("zk touch /zk/b/app/last; zk rm -f '/zk/{a,b}/app/last' -y --check 'test $ZK_CELLS = b'", 1, "after a"),
+        ("zk dns rm -f /zk/a/app/none --check false", 1, "the check"),
         ("zk set -c /zk/a/app/one 1; zk set '/zk/*/app/one' 2 --yes --check 'test $ZK_CELLS = a'", 0, ""),
     ]);
 }
@@ -124,6 +126,7 @@ async fn a_recursive_delete_of_a_path_with_a_final_slash_always_asks() {
     fleet.assert_all(&[
         ("zk rm -r /zk/a/app/dir/$APP", 1, "ends with a slash"),
         ("zk rm -rf --yes --no-undo /zk/a/app/name /zk/a/app/dir/", 1, "ends with a slash"),
+        ("zk rm -r /zk/a/app/dir/ --save slash", 1, "ends with a slash"),
         ("zk rm -rn /zk/a/app/dir/; zk rm /zk/a/app/name/; zk ls /zk/a/app/dir/", 0, ""),
         (&format!("{asked}; test -s seen; zk stat /zk/a/app/dir"), 1, "no such node"),
     ]);
@@ -155,4 +158,23 @@ async fn with_force_a_node_that_is_already_gone_is_no_failure() {
         fill().await;
         fleet.ok("zk rm -rf --yes /zk/a/app/many & zk rm -rf --yes /zk/a/app/many; wait $!");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rollback_does_not_restore_what_another_client_has_deleted() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk touch /zk/a/app/dir/consumed");
+    let asked =
+        while_asking("rm -rf '/zk/*/app/dir' --check false", "zk rm /zk/a/app/dir/consumed");
+    fleet.ok(&format!("{asked}; grep 'was rolled back' out"));
+    assert_eq!(fleet.ok("zk ls /zk/a/app/dir"), "leaf\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_job_without_a_timeout_does_not_wait_for_a_dead_cell() {
+    let dead = "ZK_TIMEOUT=1s timeout 60 zk --config dead.json";
+    Fleet::start().await.assert_all(&[
+        (&format!("{dead} lock /zk/a/l -- true"), 1, "/zk/a"),
+        (&format!("{dead} queue work /zk/a/q -- true"), 1, "/zk/a"),
+    ]);
 }

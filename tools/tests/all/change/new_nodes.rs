@@ -74,6 +74,7 @@ async fn only_an_acl_that_is_known_and_admits_its_creator_is_inherited() {
         "{USERS}; below() {{ zk create --acl \"$2\" /zk/a/$1; }}
         below own auth::cdrw; below readable auth::cdrwa,world:anyone:r
         below shared auth::cdrw,digest:bob:2jmj7l5rSw0yVb/vlWAYkK/YBwk=:cdrwa; below box world:anyone:c,auth::r; below blind world:anyone:c
+        below rotating auth::cdrw,digest:ann:2jmj7l5rSw0yVb/vlWAYkK/YBwk=:cdrw; below keeps auth::crwa
         sed 's|\"root\"|\"acl\":\"world\",&|g' cells.json > world.json"
     ));
     let is_open = "zk acl get /zk/a/vault/$NAME | grep -q world:anyone";
@@ -83,6 +84,10 @@ async fn only_an_acl_that_is_known_and_admits_its_creator_is_inherited() {
         ("zk create /zk/a/shared/a word", 1, "--acl"),
         ("zk queue put /zk/a/shared/q word", 1, "--acl"),
         ("zk create /zk/a/box/a word", 1, "--acl"),
+        ("zk create /zk/a/rotating/a word", 1, "--acl"),
+        ("zk lock /zk/a/keeps/l -- true", 1, "--acl"),
+        ("zk lock --acl auth::rw /zk/a/app/new/l -- true; zk queue put --acl auth::rw /zk/a/app/q/q 1", 0, ""),
+        ("zk touch /zk/a/vault/p --save own; zk apply own --acl auth::r --yes", 2, "already"),
         ("zk create /zk/a/blind/a word --dry-run", 1, "--acl"),
         ("zk create --acl auth::cdrwa /zk/a/blind/a word", 0, ""),
         ("zk create -n /zk/a/vault/a word | grep 'ACL digest:ann:[*]'", 0, ""),

@@ -144,6 +144,13 @@ pub(super) fn while_asking(words: &str, meanwhile: &str) -> String {
     )
 }
 
+/// Returns a script that runs `zk words` on a terminal, and confirms. The output goes to standard error.
+fn confirmed(words: &str) -> String {
+    let terminal =
+        "import os, pty, sys; sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:])))";
+    format!("echo y | python3 -c '{terminal}' zk {words} >&2")
+}
+
 /// Checks that each object in the array `json` has the `required` keys, and no others than the `optional` ones.
 fn assert_shape(json: &str, required: &[&str], optional: &[&str]) {
     let items: Vec<serde_json::Map<String, Value>> = serde_json::from_str(json).expect(json);
@@ -751,8 +758,8 @@ async fn a_repeated_undo_looks_at_every_node_again() {
     assert_eq!(code, Some(3));
     fleet.ok("ZK_JOURNAL=off zk set /zk/a/app/shard keys; zk undo 1 --yes; ! zk undo --list | grep partly");
     for _ in 0..2 {
-        let (code, _, stderr) =
-            fleet.sh("ZK_JOURNAL=off zk rm -r /zk/a/app/shard --yes; zk undo 1 --yes");
+        let (code, _, stderr) = fleet
+            .sh(&format!("ZK_JOURNAL=off zk rm -r /zk/a/app/shard --yes; {}", confirmed("undo 1")));
         assert!(code == Some(0) && stderr.contains("consumed since"), "{stderr}");
         fleet
             .ok("zk cat /zk/a/app/shard | grep -x keys; zk cat /zk/a/app/shard/tablet | grep -x 1");
@@ -775,7 +782,8 @@ async fn a_repeated_undo_of_a_move_leaves_the_data_in_one_place() {
     {
         let fleet = Fleet::start().await;
         fleet.ok("ZK_JOURNAL=off zk create /zk/a/old data; zk mv /zk/a/old /zk/b/new --yes");
-        let script = format!("zk undo 1 --yes; ZK_JOURNAL=off {meanwhile}; zk undo 1 --yes");
+        let script =
+            format!("zk undo 1 --yes; ZK_JOURNAL=off {meanwhile}; {}", confirmed("undo 1"));
         fleet.assert_all(&[(&script, code, "")]);
         fleet.ok("zk cat /zk/a/old | grep -x data; ! zk cat /zk/b/new");
     }
@@ -845,7 +853,7 @@ async fn the_undo_of_a_move_is_not_undone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_undo_of_a_move_warns_if_it_restores_a_consumed_node() {
+async fn the_undo_of_a_move_asks_if_it_restores_a_consumed_node() {
     for cell in ["a", "b"] {
         let fleet = Fleet::start().await;
         fleet.ok(&format!(
@@ -854,7 +862,8 @@ async fn the_undo_of_a_move_warns_if_it_restores_a_consumed_node() {
         ));
         fleet.assert_all(&[
             ("zk undo 1 --dry-run", 3, "zk mv"),
-            ("zk undo 1 --yes", 3, "zk mv"),
+            ("zk undo 1 --yes", 1, "zk mv"),
+            (&confirmed("undo 1"), 3, "zk mv"),
             ("zk undo --list | grep ' mv ' | grep -v partly | grep 'rolled back'", 0, ""),
         ]);
         assert!(fleet.is_unchanged());
@@ -932,7 +941,7 @@ async fn a_repeated_undo_that_fails_leaves_the_change_undone() {
     let fleet = Fleet::start().await;
     fleet.ok("zk rm /zk/a/app/dir/leaf; zk undo 1 --yes; export ZK_JOURNAL=off
         zk rm /zk/a/app/dir/leaf; zk acl set world:anyone:ra /zk/a/app/dir --yes");
-    assert_eq!(fleet.sh("zk undo 1 --yes").0, Some(3));
+    assert_eq!(fleet.sh(&confirmed("undo 1")).0, Some(3));
     fleet.ok("zk undo --list | grep ' rm ' | grep -v partly | grep 'rolled back'");
 }
 

@@ -3,7 +3,7 @@
 //! A *canary* is a cell of `--first`. A cell that already has the change goes even earlier, because an interrupted
 //! rollout may have written it and never checked it.
 
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 
 use zkcells::internal::if_exists;
 use zkcells::internal::tree::read_entries;
@@ -16,7 +16,7 @@ use crate::exit::Stop;
 
 /// When a cell that needs no edit already has the change.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Unchanged {
+pub(super) enum Unchanged {
     /// A wildcard also leads to cells that lack the node.
     IfNodeExists,
     /// The change deletes nodes.
@@ -31,6 +31,8 @@ pub(super) struct Candidates<'a> {
     pub(super) cells: &'a [String],
     /// The paths that were read in those that may go first.
     pub(super) paths: &'a [ZkPath],
+    /// The number of names in the path of a cell.
+    pub(super) cell_depth: usize,
 }
 
 impl Candidates<'_> {
@@ -59,12 +61,14 @@ impl Candidates<'_> {
         if schedule.command.is_none() || self.plan.cells().iter().any(|plan| plan.cell.is_empty()) {
             return Ok(());
         }
-        let has_change = |name: &&String| match unchanged {
-            Unchanged::IfNodeExists => with_node.contains(&***name),
-            Unchanged::Always => !self.has_edits(name),
+        let others: Vec<&str> = match unchanged {
+            Unchanged::IfNodeExists => with_node.into_iter().collect(),
+            Unchanged::Always => {
+                self.cells.iter().map(|it| &**it).filter(|it| !self.has_edits(it)).collect()
+            }
         };
-        let others = self.cells.iter().filter(has_change).filter(|it| !schedule.first.contains(it));
-        let others: Vec<String> = others.cloned().collect();
+        let mut others: Vec<String> = others.into_iter().map(String::from).collect();
+        others.retain(|name| !schedule.first.contains(name));
         if others.is_empty() {
             return Ok(());
         }
@@ -86,11 +90,13 @@ impl Candidates<'_> {
             .any(|plan: &CellPlan| plan.cell == name || (plan.is_atomic && is_read()))
     }
 
-    async fn unedited_cells_with_node(&self) -> Result<HashSet<&str>, Error> {
-        let paths = self.paths.iter().filter(|path| !self.has_edits(cell_of(path.as_str())));
+    async fn unedited_cells_with_node(&self) -> Result<BTreeSet<&str>, Error> {
+        let is_in_cell = |path: &&ZkPath| path.components().count() >= self.cell_depth;
+        let paths = self.paths.iter().filter(is_in_cell);
+        let paths = paths.filter(|path| !self.has_edits(cell_of(path.as_str())));
         let paths: Vec<_> = paths.collect();
         let reads = paths.iter().map(|path| Read::Exists((*path).clone())).collect();
-        let mut cells = HashSet::new();
+        let mut cells = BTreeSet::new();
         for (path, node) in paths.into_iter().zip(read_entries(self.conn, reads).await) {
             let exists = match if_exists(node) {
                 Err(err) if err.kind() == ErrorKind::NoAuth => true,

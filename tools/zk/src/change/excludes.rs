@@ -79,7 +79,12 @@ pub(crate) async fn require_matches(
         }
         if is_missing {
             let problem = matches_nothing(text, roots, &subpath);
-            return Err(Stop::usage("", format!("{problem}; correct it, or omit it")));
+            return Err(Stop::usage(
+                "",
+                format!(
+                    "{problem}; correct it, omit it, or create the node with zk touch -p if it may be absent"
+                ),
+            ));
         }
     }
     Ok(())

@@ -4,7 +4,7 @@
 //! and writes the nodes. `terminal` shows the plan and asks in between, and reports at the end. A small change is a plan
 //! that asks nothing.
 
-pub(crate) mod canaries;
+mod canaries;
 pub(crate) mod data;
 pub(crate) mod deleted;
 pub(crate) mod excludes;

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use zkcells::conn::plumbing::{Op, Reply, Request};
 use zkcells::internal::Backoff;
-use zkcells::{Acl, Conn, CreateOptions, Error, MultiOp, Pending, ScopedConn, ZkPath};
+use zkcells::internal::tree::parent_options;
+use zkcells::{Acl, Conn, CreateOptions, Error, Mode, MultiOp, Pending, ScopedConn, ZkPath};
 
 use crate::context::Context;
 use crate::copy_advice::name_source;
@@ -37,11 +38,10 @@ impl NewAclArgs {
         context: &Context,
         dir: &ZkPath,
     ) -> Result<Arc<dyn Conn>, Stop> {
-        let acl = acl_below(context, self.parse()?, dir).await?;
-        Ok(with_default_acl(context.conn.clone(), acl, cell_depth()))
+        self.wait_for_conn_below(context, dir, &mut None).await
     }
 
-    /// Like [`conn_below`](Self::conn_below), for a subcommand that waits for its cell until `timeout`, if it has one.
+    /// Like [`conn_below`](Self::conn_below), but waits for the cell until `timeout`, if there is one.
     ///
     /// The whole seconds of an outage are deducted from `timeout`.
     pub(crate) async fn wait_for_conn_below(
@@ -50,80 +50,89 @@ impl NewAclArgs {
         dir: &ZkPath,
         timeout: &mut Option<Duration>,
     ) -> Result<Arc<dyn Conn>, Stop> {
-        let mut rule = context.new_acls(&context.conn);
-        rule.stated = self.parse()?;
+        let stated = self.parse()?;
         let start = Instant::now();
         let mut backoff = RETRY_BACKOFF;
-        let acl = loop {
-            let rest =
-                timeout.filter(|it| !it.is_zero()).map(|it| it.saturating_sub(start.elapsed()));
-            let limit = rest.map_or(context.timeout, |rest| rest.min(context.timeout));
-            let conn = ScopedConn::new(context.conn.clone()).with_timeout(limit);
-            let read = rule.below(&conn, dir).await;
+        let conn = loop {
+            let wait = timeout.filter(|timeout| !timeout.is_zero());
+            let rest = wait.map_or(context.timeout, |wait| wait.saturating_sub(start.elapsed()));
+            let read = DefaultAclConn::new(context, &context.conn, stated.clone(), dir, rest).await;
             let pause = backoff.next_delay();
-            let has_time = timeout.is_none_or(|timeout| start.elapsed() + pause < timeout);
+            let has_time = wait.is_some_and(|wait| start.elapsed() + pause < wait);
             match read {
                 Err(err) if err.is_transient() && has_time => tokio::time::sleep(pause).await,
-                Err(err) => return Err(with_advice(context, err).await.into()),
-                Ok(acl) => break acl,
+                conn => break conn?,
             }
         };
         let outage = Duration::from_secs(start.elapsed().as_secs());
         *timeout = timeout.map(|timeout| timeout.saturating_sub(outage));
-        Ok(with_default_acl(context.conn.clone(), acl, cell_depth()))
+        Ok(Arc::new(conn))
     }
 }
 
-/// Returns the ACL for new nodes below `dir`: `stated`, unless it is empty. An empty result is the cell's default.
-pub(crate) async fn acl_below(
-    context: &Context,
-    stated: Vec<Acl>,
-    dir: &ZkPath,
-) -> Result<Vec<Acl>, Error> {
-    let mut rule = context.new_acls(&context.conn);
-    rule.stated = stated;
-    match rule.below(&*context.conn, dir).await {
-        Err(err) => Err(with_advice(context, err).await),
-        acl => acl,
-    }
-}
-
-async fn with_advice(context: &Context, mut err: Error) -> Error {
-    name_source(&*context.conn, &mut err).await;
-    err
-}
-
-/// Returns `inner`, on which a create without an ACL gets `acl`, unless that is empty.
-///
-/// It spares paths of up to `cell_depth` names, because all applications share the roots of cells.
-pub(crate) fn with_default_acl(
-    inner: Arc<dyn Conn>,
-    acl: Vec<Acl>,
-    cell_depth: usize,
-) -> Arc<dyn Conn> {
-    if acl.is_empty() { inner } else { Arc::new(DefaultAclConn { inner, acl, cell_depth }) }
-}
-
+/// A connection on which a create without an ACL gets the one that applies below a directory.
 #[derive(Debug)]
-struct DefaultAclConn {
+pub(crate) struct DefaultAclConn {
     inner: Arc<dyn Conn>,
-    acl: Vec<Acl>,
-    cell_depth: usize,
+    dir: ZkPath,
+    /// The ACL of new nodes; empty for the cell's default.
+    pub(crate) acl: Vec<Acl>,
+    /// The ACL of the new nodes that get children.
+    directory_acl: Vec<Acl>,
+    /// Paths of up to this many names keep the cell's default, because all applications share the roots of cells.
+    pub(crate) cell_depth: usize,
+}
+
+impl DefaultAclConn {
+    /// Wraps `inner` for new nodes at and below `dir`. Unless an ACL is `stated`, it reads for at most `limit`.
+    pub(crate) async fn new(
+        context: &Context,
+        inner: &Arc<dyn Conn>,
+        stated: Vec<Acl>,
+        dir: &ZkPath,
+        limit: Duration,
+    ) -> Result<Self, Error> {
+        let mut rule = context.new_acls(inner);
+        rule.stated = stated;
+        let conn = ScopedConn::new(inner.clone()).with_timeout(limit.min(context.timeout));
+        let acl = match rule.below(&conn, dir).await {
+            Ok(acl) => acl,
+            Err(mut err) => {
+                name_source(&conn, &mut err).await;
+                return Err(err);
+            }
+        };
+        // An inherited ACL already suits a directory. A stated one that lets nobody write suits only a leaf.
+        let stated = CreateOptions::default().with_acl(rule.stated);
+        let derived = parent_options(&ZkPath::root(), &stated).ok().filter(|it| !it.acl.is_empty());
+        let directory_acl = derived.map_or_else(|| acl.clone(), |options| options.acl);
+        Ok(DefaultAclConn {
+            inner: inner.clone(),
+            dir: dir.clone(),
+            acl,
+            directory_acl,
+            cell_depth: cell_depth(),
+        })
+    }
+
+    fn fill(&self, path: &ZkPath, data: &[u8], options: &mut CreateOptions) {
+        if !options.acl.is_empty() || path.components().count() <= self.cell_depth {
+            return;
+        }
+        let is_directory = matches!(options.mode, Mode::Persistent | Mode::Container)
+            && (self.dir.is_in(path) || data.is_empty());
+        options.acl.clone_from(if is_directory { &self.directory_acl } else { &self.acl });
+    }
 }
 
 impl Conn for DefaultAclConn {
     fn call(&self, mut request: Request) -> Pending<Reply> {
-        let fill = |path: &ZkPath, options: &mut CreateOptions| {
-            if options.acl.is_empty() && path.components().count() > self.cell_depth {
-                options.acl.clone_from(&self.acl);
-            }
-        };
         match &mut request.op {
-            Op::Create { options, .. } => fill(&request.path, options),
+            Op::Create { data, options, .. } => self.fill(&request.path, data, options),
             Op::Multi(ops) => {
                 for op in ops {
-                    if let MultiOp::Create { path, options, .. } = op {
-                        fill(path, options);
+                    if let MultiOp::Create { path, data, options, .. } = op {
+                        self.fill(path, data, options);
                     }
                 }
             }

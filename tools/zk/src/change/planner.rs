@@ -29,8 +29,9 @@ use super::terminal::{self, Approved, Executed};
 use crate::context::Context;
 use crate::copy_advice::name_source;
 use crate::exit::{PARTIAL, Stop};
-use crate::input::address;
+use crate::input::args::PathArgs;
 use crate::input::read_ahead::ReadAhead;
+use crate::input::{address, target};
 use crate::term::describe::counted;
 use crate::term::names::{cell_depth, with_parent_hint};
 use crate::term::output::print_message;
@@ -118,7 +119,9 @@ pub(crate) struct Planner<'a> {
     /// The ACL of `--acl`, or empty.
     pub(crate) stated_acl: Vec<Acl>,
     /// Which cells without edits already have the change.
-    pub(crate) unchanged: Unchanged,
+    unchanged: Unchanged,
+    /// The paths that a delete with a check spells out, and that may be gone already.
+    named_deletes: Vec<ZkPath>,
     /// The subcommand's main arguments, for the journal.
     subject: String,
     /// The tree of each cell, as it was before its first read.
@@ -145,6 +148,7 @@ impl<'a> Planner<'a> {
             drops_acls: false,
             stated_acl: Vec::new(),
             unchanged: Unchanged::IfNodeExists,
+            named_deletes: Vec::new(),
             subject: subject.into(),
             pins: HashMap::new(),
             draft: Draft::default(),
@@ -169,6 +173,18 @@ impl<'a> Planner<'a> {
     /// Returns the plan if it was applied. Its sequential nodes have their numbers.
     pub(crate) fn applied(&self) -> Option<&Plan> {
         if let State::Applied(plan) = &self.state { Some(plan) } else { None }
+    }
+
+    /// Notes that the change deletes `nodes`, so that a cell which lacks them already has it.
+    pub(crate) fn set_deleted(&mut self, nodes: &PathArgs) {
+        self.unchanged = Unchanged::Always;
+        self.consent.accepts_missing = nodes.force;
+        if nodes.force && self.args.check.is_some() {
+            let patterns =
+                nodes.paths.iter().flat_map(|text| target::pattern(target::trimmed(text)));
+            self.named_deletes =
+                patterns.flat_map(|it| target::named_below(&it, ZkPath::root())).collect();
+        }
     }
 
     /// Returns the rule for the ACLs of new nodes.
@@ -428,6 +444,9 @@ impl<'a> Planner<'a> {
 
     /// Returns the draft with the ACLs that its new nodes, its rollback and its masking need, and what its failures leave out.
     async fn finish_draft(&mut self, context: &mut Context) -> Result<(Draft, Vec<String>), Stop> {
+        for path in self.named_deletes.clone() {
+            self.accept(&path, Ok(()));
+        }
         let mut draft = std::mem::take(&mut self.draft);
         // If a mirror's read-only copy has denied access, the error says where to write instead. Other subcommands get
         // no such advice, because their failures may be about nodes that they only read.
@@ -512,6 +531,7 @@ impl<'a> Planner<'a> {
             plan: &plan,
             cells: &cells,
             paths: &canary_paths,
+            cell_depth: self.cell_depth(),
         };
         canaries.schedule(&mut schedule, self.unchanged).await?;
         if plan.is_empty() && schedule.command.is_none() {

@@ -19,7 +19,7 @@ static OF_THIS_RUN: OnceLock<ChildCells> = OnceLock::new();
 /// What the command line says about cells.
 #[derive(Debug)]
 pub(crate) struct ChildCells {
-    /// The value of `--server`.
+    /// The servers of `--server`, or of `zk://` paths.
     pub(crate) server: Option<String>,
     /// Whether the command line has a path below `/zk`.
     pub(crate) names_cell: bool,
@@ -47,16 +47,17 @@ impl ChildCells {
             let own = server.split('/').next().filter(|_| self.names_cell);
             set(OWN_SERVER_VARIABLE, own.map(OsString::from));
         } else {
-            match self.cells.clone().build().and_then(|cells| cells.subprocess()) {
-                Ok(child) => {
+            // A second read of a pipe would block.
+            let is_file = self.config.as_ref().is_none_or(|it| it.is_file());
+            let cells = is_file.then(|| self.cells.clone().build().ok()).flatten();
+            match cells.and_then(|cells| cells.subprocess().ok()) {
+                Some(child) => {
                     let inherited =
                         child.env.into_iter().filter(|(name, _)| name != SERVER_VARIABLE);
                     inherited.for_each(|(name, value)| set(&name, Some(value.into())));
                 }
                 // The child then fails on that file, too, instead of using other cells.
-                Err(_) => {
-                    self.config.iter().for_each(|it| set("ZK_CLIENT_CONFIG", Some(it.into())))
-                }
+                None => self.config.iter().for_each(|it| set("ZK_CLIENT_CONFIG", Some(it.into()))),
             }
             if self.config.is_some() {
                 set(SERVER_VARIABLE, None);

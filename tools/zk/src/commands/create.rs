@@ -5,7 +5,7 @@ use zkcells::{ConnExt as _, CreateOptions, Error, ErrorKind, Mode, ZkPath, tree}
 use zkcells_change::rollout::Edit;
 use zkcells_data::inspect::item::Item;
 
-use crate::change::new_nodes::{acl_below, with_default_acl};
+use crate::change::new_nodes::DefaultAclConn;
 use crate::change::targets::{self, LastName, Matches};
 use crate::change::{Found, Parents, PlanArgs, Planner};
 use crate::context::Context;
@@ -119,11 +119,11 @@ async fn hold(
     parents: Parents,
 ) -> Result<(), Stop> {
     let parent = path.parent().unwrap_or_else(ZkPath::root);
-    let acl = acl_below(context, options.acl.clone(), &parent).await;
-    let acl = acl.map_err(|err| err.at(path))?;
-    let conn = with_default_acl(context.conn.clone(), acl, cell_depth());
+    let stated = options.acl.clone();
+    let conn = DefaultAclConn::new(context, &context.conn, stated, &parent, context.timeout).await;
+    let conn = conn.map_err(|err| err.at(path))?;
     let created = if parents == Parents::Created {
-        tree::create_all(&*conn, path, data, options).await
+        tree::create_all(&conn, path, data, options).await
     } else {
         conn.create(path, data, options).await
     };

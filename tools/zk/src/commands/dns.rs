@@ -141,8 +141,10 @@ fn parse_entry(text: &str) -> Result<ServiceEntry, String> {
 
 /// Fails if DNS cannot serve the `entries` of one node as they are written.
 fn check_servable(entries: &[ServiceEntry]) -> Result<(), &'static str> {
-    let has_address = entries.iter().any(|it| it.ipv4.is_some() || it.ipv6.is_some());
-    let is_alias = !has_address && entries.iter().any(|it| !it.host.is_empty());
+    let priority = entries.iter().map(|it| it.priority).min();
+    let mut preferred = entries.iter().filter(|it| Some(it.priority) == priority);
+    let is_alias = preferred.clone().all(|it| it.ipv4.is_none() && it.ipv6.is_none())
+        && preferred.any(|it| !it.host.is_empty());
     if is_alias && entries.iter().any(|it| !it.txt.is_empty()) {
         return Err(
             "a host name is served as a CNAME, which allows no txt beside it; use an IP address",
@@ -229,6 +231,7 @@ async fn remove(context: &mut Context, nodes: &PathArgs, plan: &PlanArgs) -> Res
     let (targets, failures) = target::resolve_all(context, nodes).await;
     let conn = context.conn.clone();
     let mut planner = Planner::new(conn.clone(), plan, &nodes.paths.join(" "));
+    planner.set_deleted(nodes);
     failures.into_iter().for_each(|err| planner.fail(err));
     while planner.needs_attempt() {
         let reads = targets.iter().map(|name| (name.path.clone(), plan_name_removal(&*conn, name)));

@@ -13,7 +13,7 @@ use zkcells::{Conn, ConnExt as _, CreateOptions, Error, Mode, Version, ZkPath};
 use zkcells_data::inspect::item::Item;
 
 use crate::change::NewAclArgs;
-use crate::change::new_nodes::acl_below;
+use crate::change::new_nodes::DefaultAclConn;
 use crate::context::{Context, Missing};
 use crate::exit::{FAILED, Stop};
 use crate::input::args::PathArgs;
@@ -158,7 +158,9 @@ pub(super) async fn run(context: &mut Context, args: LoadArgs) -> Result<(), Sto
         .await?;
     let mut write_paths = vec![None; conns.len()];
     if args.sets > 0 {
-        let acl = acl_below(context, args.new_acl.parse()?, &first).await?;
+        let stated = args.new_acl.parse()?;
+        let acl =
+            DefaultAclConn::new(context, &context.conn, stated, &first, context.timeout).await?.acl;
         let options = CreateOptions::from(Mode::PersistentSequential).with_acl(acl);
         let creates =
             conns.iter().map(|conn| conn.create(first.child("load-"), "", &options).start());

@@ -510,10 +510,7 @@ enum Next {
 
 async fn work(context: &mut Context, args: WorkArgs) -> Result<(), Stop> {
     let path = target::literal(&args.run.path)?;
-    let conn = args
-        .new_acl
-        .wait_for_conn_below(context, &path, &mut args.until_empty.then_some(context.timeout))
-        .await?;
+    let conn = args.new_acl.conn_below(context, &path).await?;
     let queue = args.layout.open(conn, &path)?;
     let queue = args.max_attempts.into_iter().fold(queue, Queue::with_max_attempts);
     // The program is looked up before any claim. Otherwise a worker that lacks it, and is restarted again and again,

@@ -8,7 +8,6 @@ use zkcells_change::Depth;
 use zkcells_change::journal::Journal;
 use zkcells_change::rollout::{Edit, Plan, plan_removal, read_with_acl};
 
-use crate::change::canaries::Unchanged;
 use crate::change::{PlanArgs, Planner};
 use crate::context::Context;
 use crate::exit::Stop;
@@ -61,9 +60,8 @@ pub(super) async fn run(context: &mut Context, mut args: RmArgs) -> Result<(), S
     let has_final_slash = args.recursive && check_final_slash(&args)?;
     args.plan.confirm.yes &= !has_final_slash;
     let mut planner = Planner::new(context.conn.clone(), &args.plan, &args.nodes.paths.join(" "));
-    planner.unchanged = Unchanged::Always;
+    planner.set_deleted(&args.nodes);
     planner.consent.always_asks |= has_final_slash;
-    planner.consent.accepts_missing = args.nodes.force;
     planner.consent.accepts_tops = args.force_top;
     let (mut targets, failures) = target::resolve_all(context, &args.nodes).await;
     failures.into_iter().for_each(|err| planner.fail(err));
@@ -107,7 +105,7 @@ fn check_final_slash(args: &RmArgs) -> Result<bool, Error> {
     let Some(path) = args.nodes.paths.iter().find(|path| path.ends_with('/')) else {
         return Ok(false);
     };
-    if prompt::is_possible() || args.plan.confirm.dry_run || args.plan.save.is_some() {
+    if prompt::is_possible() || args.plan.confirm.dry_run {
         return Ok(true);
     }
     let why = "the path ends with a slash, as after an empty variable, so nothing was changed; \

@@ -578,6 +578,10 @@ pub(super) async fn apply(context: &mut Context, args: ApplyArgs) -> Result<(), 
     // A parent may have become private since the plan was made.
     let mut new_acls = context.new_acls(&conn);
     new_acls.stated = args.new_acl.parse()?;
+    let has_acl = |edit: Edit| edit.new_acl().is_some_and(|acl| !acl.is_empty());
+    if !new_acls.stated.is_empty() && change.rollout.plan().edits().flatten().any(has_acl) {
+        return Err(Stop::usage("--acl", "the plan already has ACLs; make it again with --acl"));
+    }
     if !change.header.is_for_quotas {
         new_acls.apply(&*conn, change.rollout.plan_mut()).await?;
     }

@@ -6,7 +6,7 @@
 use std::sync::OnceLock;
 
 use zkcells::{Cells, Error, ErrorKind, ZkPath, wildcard};
-use zkcells_data::decode::escaped;
+use zkcells_data::decode::is_terminal_control;
 
 /// The style of this process.
 static STYLE: OnceLock<NameStyle> = OnceLock::new();
@@ -99,15 +99,22 @@ pub(crate) fn display_name(name: impl AsRef<str>) -> String {
 
 /// Returns `word` quoted for a shell, for commands in messages. A node path needs [`display_name`] first.
 ///
-/// Control characters other than newlines and tabs are shown as escapes, because they could hide part of the command.
+/// Control characters other than newlines and tabs come from `printf`, because they could hide part of the command.
 pub(crate) fn shell_quoted(word: impl AsRef<str>) -> String {
     let word = word.as_ref();
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-_.,:@%+=".contains(c);
     if !word.is_empty() && word.chars().all(is_plain) {
-        word.into()
-    } else {
-        format!("'{}'", escaped(word).replace('\'', r"'\''"))
+        return word.into();
     }
+    let quote = |c: char| match c {
+        '\'' => r"'\''".into(),
+        _ if is_terminal_control(c) && !matches!(c, '\n' | '\t') => {
+            let octal: Vec<_> = c.to_string().bytes().map(|byte| format!("\\{byte:03o}")).collect();
+            format!(r#"'"$(printf '{}')"'"#, octal.concat())
+        }
+        _ => c.to_string(),
+    };
+    format!("'{}'", word.chars().map(quote).collect::<String>())
 }
 
 /// Adds a `zk touch -p` hint to `err` if creating `path` failed because its parent is missing.
@@ -137,6 +144,9 @@ mod tests {
     fn a_word_for_a_shell_is_quoted_only_once() {
         let quoted = ["/bin/sh", "echo 1 >fifo", "*", "it's", ""].map(shell_quoted);
         assert_eq!(quoted, ["/bin/sh", "'echo 1 >fifo'", "'*'", r"'it'\''s'", "''"]);
-        assert_eq!(shell_quoted("a\r\u{1b}[2K"), r"'a\r\u{1b}[2K'");
+        assert_eq!(
+            shell_quoted("a\r\u{1b}[2K"),
+            r#"'a'"$(printf '\015')"''"$(printf '\033')"'[2K'"#
+        );
     }
 }

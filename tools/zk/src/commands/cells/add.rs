@@ -14,7 +14,7 @@ use zkcells::{
 use zkcells_data::inspect::item::Item;
 
 use crate::change::NewAclArgs;
-use crate::change::new_nodes::with_default_acl;
+use crate::change::new_nodes::DefaultAclConn;
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::new_file::file_error;
@@ -88,10 +88,11 @@ pub(super) async fn run(
     let is_ensemble_empty = cell.explain_missing_root(&top_level).is_none();
     if is_named_after_cell || is_ensemble_empty {
         if !exists(&*conn, &root).await? {
-            let mut rule = context.new_acls(&conn);
-            rule.stated = args.new_acl.parse()?;
-            let acl = rule.below(&*conn, &root).await?;
-            tree::ensure_path(&with_default_acl(conn.clone(), acl, 0), &root).await?;
+            let stated = args.new_acl.parse()?;
+            let mut creator =
+                DefaultAclConn::new(context, &conn, stated, &root, context.timeout).await?;
+            creator.cell_depth = 0;
+            tree::ensure_path(&creator, &root).await?;
         }
     } else if !exists(&*conn, &root).await? {
         let missing = hosts.on_servers(&root);
