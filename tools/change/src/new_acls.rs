@@ -231,7 +231,7 @@ struct Parents<'a> {
     known: ParentAcls,
     /// Who this client is, once that was needed.
     identities: Option<Vec<Identity>>,
-    /// What an inherited ACL must allow this client in any case.
+    /// What an inherited ACL must always allow this client.
     needed: Perms,
 }
 
@@ -307,14 +307,14 @@ impl Parents<'_> {
     }
 }
 
-/// Returns `acl` with its hidden hashes computed from `logins`, if those have all of them.
+/// Returns `acl` with its hidden hashes computed from `logins`, unless a password is missing.
 fn rebuilt(acl: &[Acl], logins: &[(Identity, String)]) -> Option<Vec<Acl>> {
     let rebuild = |entry: &Acl| {
         if !entry.is_hidden() {
             return Some(entry.clone());
         }
         let (identity, password) = logins.iter().find(|(identity, _)| is_for(entry, identity))?;
-        // While a password is being changed, two entries name the user, and either may have this one.
+        // While a password is being changed, two entries name the user, and either may have its hash.
         let is_only = acl.iter().filter(|other| is_for(other, identity)).count() == 1;
         is_only.then(|| Acl::digest(entry.perms, &identity.user, password))
     };

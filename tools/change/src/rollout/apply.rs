@@ -484,7 +484,8 @@ impl CellWriter<'_> {
 
     /// Reads the nodes that `run` replaces, because a version alone misses a node that was created again.
     ///
-    /// Skips the edits whose nodes have changed, and returns whether there were any. Only an undo or a rollback may skip.
+    /// Skips the edits whose nodes have changed, and returns whether there were any. Only an undo or a rollback may skip
+    /// a node that still exists.
     async fn skip_changed(&mut self, run: &[(usize, &Edit)]) -> Result<bool> {
         let progress = &mut *self.progress;
         let replaces = |(_, edit): &(usize, &Edit)| {

@@ -326,6 +326,15 @@ impl Rollout {
         self.progress.iter().any(CellProgress::has_sent)
     }
 
+    /// Returns the number of edits that were [skipped](EditState::Skipped).
+    pub fn skipped_edits(&self) -> usize {
+        self.progress
+            .iter()
+            .flat_map(|it| &it.states)
+            .filter(|it| **it == EditState::Skipped)
+            .count()
+    }
+
     /// Whether a write may have been sent, and has no reply.
     pub fn has_unconfirmed_writes(&self) -> bool {
         self.progress.iter().any(|it| it.states.contains(&EditState::Unknown))

@@ -23,6 +23,7 @@ use crate::openness::admits_others;
 /// | `Unknown` | `Applied` | the reply confirms it, or its node shows the result |
 /// | `Unknown` | `Pending` | it was refused, and no earlier request for it was lost |
 /// | `Pending` | `Applied` | it deletes an ephemeral node that is already gone |
+/// | `Pending` | `Skipped` | with `ignores_missing`, it deletes a node that is already gone |
 /// | `Pending`, `Unknown` | `Skipped` | an undo or a rollback cannot write it |
 ///
 /// A rollback is not recorded here, so each attempt looks at the nodes of all sent edits.
@@ -35,7 +36,7 @@ pub enum EditState {
     Unknown,
     /// It was applied.
     Applied,
-    /// It belongs to an undo or a rollback, which continues without it. It is recorded as `Pending`.
+    /// It is left out, because an undo or a rollback cannot write it, or its node is already gone.
     Skipped,
 }
 
@@ -130,7 +131,7 @@ impl CellProgress {
 
     /// Settles the deletes at `positions`, whose nodes are gone.
     ///
-    /// One that was never sent is skipped, so that no rollback restores a node that another client has consumed.
+    /// With `ignores_missing`, an unsent delete is skipped, so that no rollback restores a node that another client has consumed.
     pub(super) fn settle_gone(&mut self, positions: Vec<usize>, supervisor: &dyn Supervisor) {
         let (sent, unsent) =
             positions.into_iter().partition(|at| self.was_sent(*at) || !self.ignores_missing);

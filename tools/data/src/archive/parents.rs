@@ -30,23 +30,25 @@ impl MissingParents {
 
     /// Protects the missing ancestors of the node `path`, if its `acl` protects it. An empty ACL is open.
     ///
-    /// An ACL without a user would leave them without an administrator. So it protects only a private node, and not the
+    /// An ACL in which no user may write would leave them without an administrator. So it protects only a private node, and not the
     /// ancestors that all applications share.
     pub(super) fn protect(&mut self, path: &ZkPath, acl: &[Acl]) {
         if acl.is_empty() || acl.iter().any(|it| is_world(it) && it.perms.has(Perms::ADMIN)) {
             return;
         }
-        let has_user = acl.iter().any(|it| !is_world(it));
-        if !has_user && acl.iter().any(|it| it.perms.has(Perms::READ)) {
+        let is_owner =
+            |it: &Acl| !is_world(it) && it.perms & (Perms::WRITE | Perms::ADMIN) != Perms::NONE;
+        let has_owner = acl.iter().any(is_owner);
+        if !has_owner && acl.iter().any(|it| is_world(it) && it.perms.has(Perms::READ)) {
             return;
         }
-        // Without an administrator, only a superuser could ever correct the ACL of a parent.
+        // Without an administrator, only a superuser could ever correct the ACL of a parent, so writers become one.
         let has_admin = acl.iter().any(|it| it.perms.has(Perms::ADMIN));
         let extra = if has_admin { Perms::NONE } else { Perms::ADMIN };
         for ancestor in std::iter::successors(path.parent(), ZkPath::parent) {
             let Some(parent) = self.0.get_mut(&ancestor) else { return };
             if ancestor.is_root() || is_shared(&ancestor) {
-                if !has_user {
+                if !has_owner {
                     return;
                 }
                 // Other applications must be able to find and create their own nodes.
@@ -78,9 +80,8 @@ impl Parent {
 
 fn entry_for_parent(entry: &Acl, extra: Perms) -> Acl {
     let mut entry = entry.clone();
-    entry.perms = entry.perms | extra;
     if entry.perms.has(Perms::WRITE) {
-        entry.perms = entry.perms | Perms::CREATE | Perms::DELETE;
+        entry.perms = entry.perms | Perms::CREATE | Perms::DELETE | extra;
     }
     if is_world(&entry) {
         entry.perms = entry.perms & (Perms::READ | Perms::WRITE | Perms::CREATE);

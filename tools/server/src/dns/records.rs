@@ -89,14 +89,20 @@ impl<'a> Entries<'a> {
         self.0.iter().map(|it| it.entry)
     }
 
+    /// Returns the entries with the lowest priority that any host or address has.
+    fn preferred(&self) -> impl Iterator<Item = &'a ServiceEntry> + Clone {
+        let hosts = self.iter().filter(|it| has_address(it) || !it.host.is_empty());
+        let priority = hosts.map(|it| it.priority).min();
+        self.iter().filter(move |entry| Some(entry.priority) == priority)
+    }
+
     /// Returns the CNAME, if the name has one: a random host of the lowest priority.
     ///
     /// DNS allows only one CNAME for a name, and no other records beside it.
     pub(super) fn alias(&self) -> Option<Record> {
-        let priority = self.iter().map(|entry| entry.priority).min()?;
-        let preferred = self.iter().filter(|entry| entry.priority == priority);
+        let preferred = self.preferred();
         let is_only_host = |entry: &ServiceEntry| !entry.host.is_empty() && !has_address(entry);
-        // The texts of a standby must not send all clients to it.
+        // The TXT records of a standby must not send all clients to it.
         if !preferred.clone().all(|entry| is_only_host(entry) && entry.txt.is_empty()) {
             return None;
         }
@@ -108,10 +114,8 @@ impl<'a> Entries<'a> {
     ///
     /// An address has no priority in DNS, so those of a standby are left out.
     pub(super) fn host_records(&self, kind: Kind) -> Vec<Record> {
-        let hosts = self.iter().filter(|it| has_address(it) || !it.host.is_empty());
-        let priority = hosts.map(|it| it.priority).min();
-        let preferred = self.iter().filter(|entry| Some(entry.priority) == priority);
-        let mut records: Vec<_> = preferred.flat_map(|it| address_records(it, kind)).collect();
+        let mut records: Vec<_> =
+            self.preferred().flat_map(|it| address_records(it, kind)).collect();
         for entry in self.iter().filter(|_| kind.includes(Kind::Txt)) {
             let texts = entry.txt.iter().cloned().map(RecordData::Txt);
             records.extend(texts.map(|data| record_of(entry, data)));
@@ -133,7 +137,8 @@ impl<'a> Entries<'a> {
         let service = |entry: &ServiceEntry| (entry.port(port_name), entry.priority, entry.weight);
         let mut services = self.iter().filter(|entry| has_address(entry)).map(service);
         let first = services.next();
-        let is_base_usable = services.all(|it| Some(it) == first) && self.alias().is_none();
+        let is_base_usable =
+            services.all(|it| Some(it) == first) && self.preferred().any(has_address);
         let mut members = HashMap::<_, usize>::new();
         for member in self.0.iter().filter_map(|it| it.member) {
             *members.entry(member).or_default() += 1;

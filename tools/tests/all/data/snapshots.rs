@@ -346,6 +346,8 @@ fn the_missing_root_of_a_snapshot_keeps_an_administrator() {
     for (entry, expected) in [
         (r#"["world","anyone",1]"#, "world:anyone:rwdca\n"),
         (r#"["world","anyone",2]"#, "world:anyone:rwdca\n"),
+        (r#"["sasl","ann",1]"#, "world:anyone:rwdca\n"),
+        (r#"["sasl","ann",3],["sasl","bob",1]"#, "world:anyone:rc,sasl:ann:rwdca,sasl:bob:r\n"),
         (r#"["sasl","ann",3]"#, "world:anyone:rc,sasl:ann:rwdca\n"),
     ] {
         let work = Workdir::new("");

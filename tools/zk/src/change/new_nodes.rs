@@ -102,7 +102,7 @@ impl DefaultAclConn {
                 return Err(err);
             }
         };
-        // An inherited ACL already suits a directory. A stated one that lets nobody write suits only a leaf.
+        // In a stated ACL, `WRITE` also gives `CREATE` and `DELETE` on directories.
         let stated = CreateOptions::default().with_acl(rule.stated);
         let derived = parent_options(&ZkPath::root(), &stated).ok().filter(|it| !it.acl.is_empty());
         let directory_acl = derived.map_or_else(|| acl.clone(), |options| options.acl);

@@ -445,7 +445,10 @@ impl<'a> Planner<'a> {
     /// Returns the draft with the ACLs that its new nodes, its rollback and its masking need, and what its failures leave out.
     async fn finish_draft(&mut self, context: &mut Context) -> Result<(Draft, Vec<String>), Stop> {
         for path in self.named_deletes.clone() {
-            self.accept(&path, Ok(()));
+            if !self.draft.failures.iter().any(|err| cell_of(err.path()) == cell_of(path.as_str()))
+            {
+                self.accept(&path, Ok(()));
+            }
         }
         let mut draft = std::mem::take(&mut self.draft);
         // If a mirror's read-only copy has denied access, the error says where to write instead. Other subcommands get

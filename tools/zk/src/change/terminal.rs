@@ -245,7 +245,10 @@ pub(crate) async fn write(
             }
         });
         let summary = report::summary(rollout.plan(), view);
-        let text = if !is_undo {
+        let gone = rollout.skipped_edits();
+        let text = if !is_undo && gone > 0 {
+            format!("done: {summary}; {gone} of them by another client")
+        } else if !is_undo {
             format!("done: {summary}")
         } else if problems.is_empty() {
             format!("rolled back: {summary}")

@@ -36,7 +36,7 @@ authentication, as file names.
 Examples:
   zk cells add prod zk1:2181,zk2:2181
   zk cells add kafka zk1:2281/kafka --tls-ca ca.pem --auth jaas:jaas.conf")]
-#[command(mut_arg("acl", |arg| arg.help("The ACL of the root, if it is created [default: open, or the ACL of a protected parent]")))]
+#[command(mut_arg("acl", |arg| arg.help("The ACL of the root and its parents, if they are created [default: open, or the ACL of a protected parent]")))]
 pub(super) struct AddArgs {
     /// The name of the cell, as in /zk/NAME
     name: String,
