@@ -10,7 +10,9 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::time::{sleep, timeout};
 use zkcells::recipes::{Counter, Layout, Queue};
-use zkcells::{ConnExt as _, MemoryConn, MemoryEnsemble, Mode, Multi, SessionOptions, ZkConn};
+use zkcells::{
+    ConnExt as _, ErrorKind, MemoryConn, MemoryEnsemble, Mode, Multi, SessionOptions, ZkConn,
+};
 use zkcells_testkit::cells::{LocalCells, fresh_root};
 use zkcells_testkit::proxy::FaultProxy;
 
@@ -338,7 +340,13 @@ async fn dropped_at_random(recipe: Arc<dyn Recipe>, mut rng: Rng, turns: usize) 
         let cut = turn % 4 == 0;
         let releases = rng.bool();
         let contender = async {
-            let taken = recipe.acquire(conn.clone(), &path).await.unwrap();
+            let taken = match recipe.acquire(conn.clone(), &path).await {
+                // The testkit takes a PID node for lost while it is disconnected, as it is after a cut.
+                Err(err) if !recipe.is_renewed() && err.kind() == ErrorKind::SessionExpired => {
+                    return;
+                }
+                taken => taken.unwrap(),
+            };
             held += 1;
             if releases {
                 taken.release().await;
