@@ -54,6 +54,17 @@ async fn a_child_gets_the_cells_of_its_parent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_configuration_in_a_pipe_is_read_once() {
+    let fleet = Fleet::start().await;
+    fleet.ok("mkfifo pipe");
+    for (environment, options) in [("ZK_CLIENT_CONFIG=pipe", ""), ("", "--config pipe")] {
+        fleet.ok(&format!(
+            "cat cells.json > pipe & {environment} timeout -s KILL 60 zk {options} lock /zk/a/app/lock -- true"
+        ));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn names_stay_text_in_variables_and_advised_commands() {
     let fleet = Fleet::start().await;
     let wait = "for _ in $(seq 600); do test -s seen && break; sleep 0.1; done; kill $!";

@@ -9,6 +9,7 @@ use std::sync::OnceLock;
 
 use zkcells::CellsBuilder;
 
+const CONFIG_VARIABLE: &str = "ZK_CLIENT_CONFIG";
 const SERVER_VARIABLE: &str = "ZK_SERVER";
 
 /// The variable that repeats `$ZK_SERVER` if paths below `/zk` are meant for that server, not for configured cells.
@@ -48,7 +49,9 @@ impl ChildCells {
             set(OWN_SERVER_VARIABLE, own.map(OsString::from));
         } else {
             // A second read of a pipe would block.
-            let is_file = self.config.as_ref().is_none_or(|it| it.is_file());
+            let named = || std::env::var_os(CONFIG_VARIABLE).filter(|it| !it.is_empty());
+            let file = self.config.clone().or_else(|| named().map(PathBuf::from));
+            let is_file = file.is_none_or(|it| it.is_file());
             let cells = is_file.then(|| self.cells.clone().build().ok()).flatten();
             match cells.and_then(|cells| cells.subprocess().ok()) {
                 Some(child) => {
@@ -57,7 +60,7 @@ impl ChildCells {
                     inherited.for_each(|(name, value)| set(&name, Some(value.into())));
                 }
                 // The child then fails on that file, too, instead of using other cells.
-                None => self.config.iter().for_each(|it| set("ZK_CLIENT_CONFIG", Some(it.into()))),
+                None => self.config.iter().for_each(|it| set(CONFIG_VARIABLE, Some(it.into()))),
             }
             if self.config.is_some() {
                 set(SERVER_VARIABLE, None);
