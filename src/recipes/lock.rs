@@ -328,9 +328,8 @@ mod tests {
     async fn names_continue_after_the_last_number() {
         let ensemble = MemoryEnsemble::new();
         let (conn, lock) = lock(&ensemble);
-        lock.acquire().await.unwrap().release().await;
-        ensemble.set_sequence("/app/lock", i32::MAX - 1).unwrap();
         let held = lock.acquire().await.unwrap();
+        ensemble.set_sequence("/app/lock", i32::MAX - 1).unwrap();
         assert!(lock.try_acquire().await.unwrap().is_none());
         // The next number after the overflow, as servers print it.
         let wrapped = "/app/lock/lock--2147483648";

@@ -21,7 +21,7 @@ use crate::runtime::backoff;
 use crate::tree::unused::expect_creations;
 
 /// How many numbers are left when contenders try to reset their directory early.
-const EARLY_RESET: std::ops::Range<i32> = 8..1 << 20;
+const EARLY_RESET: i32 = 1 << 20;
 
 /// Whether the number `sequence` shows when its node was created.
 pub(crate) fn is_ordered(sequence: i32) -> bool {
@@ -31,9 +31,9 @@ pub(crate) fn is_ordered(sequence: i32) -> bool {
 /// Whether a contender with the ordered number `sequence` should reset `dir` before the numbers are used up.
 ///
 /// It should if it is alone. Later, newcomers would have to wait for all holders, and a client of another library
-/// with a negative number would ignore them. The last numbers are spared, because a failed attempt uses one up.
+/// with a negative number would ignore them.
 pub(super) async fn should_reset_early(conn: &dyn Conn, dir: &ZkPath, sequence: i32) -> bool {
-    if !EARLY_RESET.contains(&(i32::MAX - sequence)) {
+    if i32::MAX - sequence >= EARLY_RESET {
         return false;
     }
     let listed = conn.children(dir).await;

@@ -79,6 +79,16 @@ async fn each_recipe_has_one_holder_across_the_last_number_of_a_real_server() {
 }
 
 #[tokio::test]
+async fn a_sole_contender_never_holds_with_one_of_the_last_numbers() {
+    for left in [1, 2, 7, 8, 1000] {
+        let conn = exhausted().await;
+        conn.ensemble().set_sequence("/d", i32::MAX - left).unwrap();
+        let held = RwLock::new(conn, "/d").write().await.unwrap();
+        assert!(held.path().name().ends_with("0000000000"), "{left}: {}", held.path());
+    }
+}
+
+#[tokio::test]
 async fn a_second_writer_is_not_admitted_with_any_names() {
     for names in [Layout::Zksync, Layout::Curator, Layout::Kazoo] {
         let lock = RwLock::new(exhausted().await, "/d").with_layout(names);
