@@ -308,6 +308,22 @@ mod real_time {
     }
 
     #[tokio::test]
+    async fn an_idle_session_waits_only_once_for_a_silent_server_if_the_others_are_distant() {
+        let server = bind(Server::memory()).await;
+        let near = proxy_to(&server).await;
+        let distant = slow_proxy_to(&server, Duration::from_millis(1500)).await;
+        let hosts = format!("{},{}", near.addr(), distant.addr());
+        let options = SessionOptions::default().with_session_timeout(Duration::from_secs(30));
+        let conn = ZkConn::connect(&hosts, options).await.unwrap();
+        let session = conn.session("/").await.unwrap();
+        near.black_hole(Direction::ToClient);
+        let before = near.opened();
+        near.cut();
+        until("the move", || async { distant.sessions() == [session.id()] }).await;
+        assert_eq!(near.opened() - before, 2, "one turn, and the probe of the survey");
+    }
+
+    #[tokio::test]
     async fn dials_back_off_without_a_quorum_unless_a_lock_is_held() {
         let server = bind(Server::memory()).await;
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();

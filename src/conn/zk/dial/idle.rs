@@ -2,8 +2,8 @@
 //!
 //! A survey costs a connection to each server, and is repeated until an election is over. An idle session instead tries
 //! the servers that its last survey found nearest, with a pause after each server that has no quorum. It gives each more
-//! time, because abandoned attempts slow a busy server down further. A survey follows if all servers refuse, if two are
-//! silent, if the outage is long, or if a call or a lease depends on the connection.
+//! time, because abandoned attempts slow a busy server down further. A survey follows if all servers refuse, if two near
+//! ones or the only one are silent, if the outage is long, or if a call or a lease depends on the connection.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -75,6 +75,7 @@ impl<'a> Dial<'a> {
                 },
                 () = hurried => ProbeResult::Silent,
             };
+            let has_near = turns.iter().any(|(_, request)| *request == Request::Session);
             match result {
                 ProbeResult::HungUp | ProbeResult::NoQuorum => {
                     refusals = 0;
@@ -92,7 +93,7 @@ impl<'a> Dial<'a> {
                     turns.push_back((server, request))
                 }
                 // More waits for silent servers could outlast the session.
-                ProbeResult::Silent if !has_met_silence => {
+                ProbeResult::Silent if has_near && !has_met_silence => {
                     has_met_silence = true;
                     turns.push_back((server, request));
                 }
