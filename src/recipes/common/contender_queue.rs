@@ -211,7 +211,7 @@ impl ContenderQueue {
                             if attempt == 0 && should_reset_early(&conn, dir, sequence).await =>
                         {
                             waiter.delete_node().await;
-                            // The directory still works if this fails.
+                            // If this fails, the next attempt takes the next number.
                             let _ = try_reset(&conn, dir, sequence.unsigned_abs() + 1).await;
                         }
                         Some(_) => return Ok((waiter, listing.await, turn_reads)),

@@ -24,10 +24,10 @@ async fn a_repeated_rollout_first_checks_the_cells_that_have_the_change() {
         ("zk touch /zk/b/app/last; zk rm -f '/zk/{a,b}/app/last' -y --check 'test $ZK_CELLS = b'", 1, "after a"),
         ("zk dns rm -f /zk/a/app/none --check false", 1, "the check"),
         ("zk set -c /zk/a/app/one 1; zk set '/zk/*/app/one' 2 --yes --check 'test $ZK_CELLS = a'", 0, ""),
-        // A cell of which a part is left out does not have the change.
+        // An earlier run may also have written a cell of which a part is left out.
         ("zk create -p /zk/a/p/x n=1; zk create -p /zk/b/p/x n=2; zk create /zk/b/p/y '{'", 0, ""),
-        ("zk patch '/zk/*/p/*' n=2 -y --partial --check 'test $ZK_CELLS = a'", 3, "wrote a"),
-        ("zk acl set world:anyone:a /zk/b/p/y -y; zk rm -rf '/zk/{a,b}/p/{none,y}' /zk/a/p/x -y --partial --check 'test $ZK_CELLS = a'", 3, "wrote a"),
+        ("zk patch '/zk/*/p/*' n=2 -y --partial --check false", 1, "the check after b has failed"),
+        ("zk patch '/zk/*/p/*' n=2 -y --partial --first b --check true", 3, "wrote a"),
     ]);
 }
 

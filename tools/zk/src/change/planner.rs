@@ -611,9 +611,6 @@ impl Draft {
             .map(|err| cell_of(err.path()).into())
             .collect();
         self.cells.retain(|cell| !down.contains(cell));
-        // A cell of which a part is left out does not have the change, so it cannot test it.
-        let failed: BTreeSet<&str> = failures.iter().map(|err| cell_of(err.path())).collect();
-        self.canary_paths.retain(|path| !failed.contains(cell_of(path.as_str())));
         if self.cells.is_empty() && failures.len() == 1 {
             return Err(Stop::Failed(failures.remove(0)));
         }
