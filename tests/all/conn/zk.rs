@@ -105,10 +105,10 @@ async fn a_client_can_start_before_its_servers() {
 async fn a_server_that_hangs_up_is_tried_again_and_reported() {
     let relay = FaultProxy::start(&addrs("nyc")).await.unwrap();
     relay.refuse();
-    // The first dial may reach a short deadline, but not with this call.
     let hasty = SessionOptions::default().with_give_up_after(Duration::ZERO);
     let conn = ZkConn::new(&relay.addr(), hasty).unwrap();
-    let patient = conn.exists("/").start();
+    let patient = Request::new(Op::Sync, ZkPath::root()).with_timeout(crate::support::LIMIT);
+    let patient = conn.call(patient);
     let err = error_with(&conn, "closed the connection immediately").await;
     assert_eq!(err.kind(), ErrorKind::NotSent);
     assert!(err.to_string().contains("maxClientCnxns or maxCnxns"), "{err}");

@@ -1,5 +1,7 @@
 //! Converts errors, stats and ACLs between the client crate's types and ours.
 
+use std::io;
+
 use zookeeper_client as zk;
 
 use crate::model::{Acl, Error, ErrorKind, Mode, Perms, Stat};
@@ -37,6 +39,18 @@ pub(super) fn connect_error(err: zk::Error) -> ConnectError {
         zk::Error::NoHosts => ConnectError::HungUp,
         err => ConnectError::Other(err.to_string()),
     }
+}
+
+/// Whether `err` of a connect shows that the server has accepted the connection, and closed it at once.
+///
+/// A reset after a half-close is a broken pipe.
+pub(crate) fn is_hang_up(err: &io::Error) -> bool {
+    matches!(err.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe)
+}
+
+/// Returns the error for a connection to a server that could not be opened.
+pub(super) fn socket_error(err: io::Error) -> ConnectError {
+    if is_hang_up(&err) { ConnectError::HungUp } else { local_error(err) }
 }
 
 /// Returns the error for a failure on this side of the connection.

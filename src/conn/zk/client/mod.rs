@@ -46,7 +46,7 @@ mod tunnel;
 mod watchers;
 
 pub(super) use adapter::{ClientHandle, ResumeToken, ServerReply};
-pub(super) use convert::{ConnectError, is_throttled};
+pub(super) use convert::{ConnectError, is_hang_up, is_throttled};
 pub(super) use sasl::{Sasl, Unprepared};
 pub(super) use traffic::TrafficMark;
 pub(super) use transport::{BreakCause, Handshake, SaslIdentityCheck, Transport};

@@ -25,7 +25,7 @@ use tokio::time::timeout;
 use zkcells_os::net::{NextSocket, has_peer_nearby, has_socket};
 use zkcells_wire::{ClientFrame, OpCode, Request, WireError, frame, raw};
 
-use super::convert::{ConnectError, local_error};
+use super::convert::{ConnectError, local_error, socket_error};
 use super::null_data::{self, DataReads, NullMarker};
 use super::traffic::Traffic;
 use crate::runtime::helpers::HELPERS;
@@ -63,7 +63,7 @@ impl Tunnel {
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
         F: Future<Output = io::Result<S>> + Send,
     {
-        let mut first = Some(connect().await.map_err(local_error)?);
+        let mut first = Some(connect().await.map_err(socket_error)?);
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
             .await
             .map_err(|err| ConnectError::Other(no_loopback(err)))?;
@@ -373,6 +373,19 @@ mod tests {
             client.read_u8().await.unwrap();
         }
         assert!(tunnel.traffic.has_arrived_since(mark, session_timeout));
+    }
+
+    /// A server at its connection limit can reset a connection before `connect` has returned.
+    #[tokio::test]
+    async fn a_reset_during_the_connect_is_a_hang_up() {
+        use io::ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset};
+        for (kind, hangs_up) in
+            [(ConnectionReset, true), (BrokenPipe, true), (ConnectionRefused, false)]
+        {
+            let connect = move || std::future::ready(Err::<TcpStream, _>(kind.into()));
+            let opened = Tunnel::open(connect, false).await;
+            assert_eq!(matches!(opened, Err(ConnectError::HungUp)), hangs_up, "{kind}");
+        }
     }
 
     /// A byte that is held back makes a slow server look dead, and an added byte makes a dead server look alive.

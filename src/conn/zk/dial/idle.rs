@@ -113,7 +113,7 @@ impl<'a> Dial<'a> {
         if request == Request::Session {
             return self.attempt(server, wait).await;
         }
-        // The probe continues in the background, so a silent server does not hold up the others.
+        // A slow probe is kept for the next turn of its server, so a silent server does not hold up the others.
         let mut probe = late
             .remove(&server.address)
             .unwrap_or_else(|| self.servers.probe_server(server.clone()).boxed());

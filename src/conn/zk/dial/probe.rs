@@ -17,6 +17,7 @@ use super::probe_result::ProbeResult;
 use super::probed_server::ProbedServer;
 use super::resolve::error_text;
 use crate::conn::engine::late_copy::ServerKind;
+use crate::conn::zk::client::is_hang_up;
 
 /// After this time without a TCP connection, a probe starts again, because retransmissions become rare. That costs a
 /// server nothing.
@@ -55,12 +56,7 @@ async fn probe_once(server: &ProbedServer) -> (ProbeResult, Duration) {
 async fn probe_connection(connected: io::Result<TcpStream>, server: &ProbedServer) -> ProbeResult {
     let stream = match connected {
         Ok(stream) => stream,
-        // The connection was accepted, and closed at once. A reset after a half-close is a broken pipe.
-        Err(err)
-            if matches!(err.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe) =>
-        {
-            return ProbeResult::HungUp;
-        }
+        Err(err) if is_hang_up(&err) => return ProbeResult::HungUp,
         Err(err) => return ProbeResult::Refused(error_text(&err)),
     };
     let (reply, ended) = match server.handshake(stream).await {
