@@ -31,6 +31,8 @@ pub(super) struct Candidates<'a> {
     pub(super) cells: &'a [String],
     /// The paths that were read in those that may go first.
     pub(super) paths: &'a [ZkPath],
+    /// The cells of which the change leaves out a part, or all.
+    pub(super) incomplete: &'a BTreeSet<String>,
     /// The number of names in the path of a cell.
     pub(super) cell_depth: usize,
 }
@@ -46,6 +48,13 @@ impl Candidates<'_> {
     ) -> Result<(), Stop> {
         let with_node = self.unedited_cells_with_node().await?;
         for name in schedule.first.iter().filter(|name| !self.has_edits(name)) {
+            if self.incomplete.contains(name) {
+                let why = format!(
+                    "{name} has no edit apart from what is left out, so it cannot test this change; \
+                     begin with another cell"
+                );
+                return Err(Stop::usage("--first", why));
+            }
             if !self.paths.iter().any(|path| cell_of(path.as_str()) == name) {
                 let why = format!("{name} is not among the cells of this change");
                 return Err(Stop::usage("--first", why));

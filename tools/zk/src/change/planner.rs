@@ -87,6 +87,8 @@ struct Draft {
     canary_paths: Vec<ZkPath>,
     /// The errors that stop the change, unless it may be partial.
     failures: Vec<Error>,
+    /// The cells of the failures, once these have been reported.
+    incomplete: BTreeSet<String>,
     reads: Vec<Fingerprint>,
     /// How many nodes were read, or `usize::MAX` if subtrees were.
     read_nodes: usize,
@@ -534,6 +536,7 @@ impl<'a> Planner<'a> {
             plan: &plan,
             cells: &cells,
             paths: &canary_paths,
+            incomplete: &draft.incomplete,
             cell_depth: self.cell_depth(),
         };
         canaries.schedule(&mut schedule, self.unchanged).await?;
@@ -611,6 +614,8 @@ impl Draft {
             .map(|err| cell_of(err.path()).into())
             .collect();
         self.cells.retain(|cell| !down.contains(cell));
+        self.canary_paths.retain(|path| !down.contains(cell_of(path.as_str())));
+        self.incomplete = failures.iter().map(|err| cell_of(err.path()).into()).collect();
         if self.cells.is_empty() && failures.len() == 1 {
             return Err(Stop::Failed(failures.remove(0)));
         }
