@@ -29,17 +29,8 @@ impl MissingParents {
     }
 
     /// Protects the missing ancestors of the node `path`, if its `acl` protects it. An empty ACL is open.
-    ///
-    /// An ACL in which no user may write would leave them without an administrator. So it protects only a private node, and not the
-    /// ancestors that all applications share.
     pub(super) fn protect(&mut self, path: &ZkPath, acl: &[Acl]) {
         if acl.is_empty() || acl.iter().any(|it| is_world(it) && it.perms.has(Perms::ADMIN)) {
-            return;
-        }
-        let is_owner =
-            |it: &Acl| !is_world(it) && it.perms & (Perms::WRITE | Perms::ADMIN) != Perms::NONE;
-        let has_owner = acl.iter().any(is_owner);
-        if !has_owner && acl.iter().any(|it| is_world(it) && it.perms.has(Perms::READ)) {
             return;
         }
         // Without an administrator, only a superuser could ever correct the ACL of a parent, so writers become one.
@@ -47,15 +38,22 @@ impl MissingParents {
         let extra = if has_admin { Perms::NONE } else { Perms::ADMIN };
         for ancestor in std::iter::successors(path.parent(), ZkPath::parent) {
             let Some(parent) = self.0.get_mut(&ancestor) else { return };
-            if ancestor.is_root() || is_shared(&ancestor) {
-                if !has_owner {
-                    return;
-                }
+            let is_for_all = ancestor.is_root() || is_shared(&ancestor);
+            if is_for_all {
                 // Other applications must be able to find and create their own nodes.
                 parent.grant(Acl::world(Perms::READ | Perms::CREATE));
             }
-            acl.iter().for_each(|entry| parent.grant(entry_for_parent(entry, extra)));
+            for entry in acl.iter().filter(|it| !(is_for_all && is_world(it))) {
+                parent.grant(entry_for_parent(entry, extra));
+            }
         }
+    }
+
+    /// Returns an ancestor that only a superuser could administer, because no user may write the nodes below it.
+    pub(super) fn without_owner(&self) -> Option<&ZkPath> {
+        let has_admin = |acl: &[Acl]| acl.iter().any(|it| it.perms.has(Perms::ADMIN));
+        let found = self.0.iter().rfind(|(_, it)| !it.acl.is_empty() && !has_admin(&it.acl));
+        found.map(|(path, _)| path)
     }
 
     /// Writes the ACLs to `parts`, and returns the ancestors that are not open.

@@ -31,8 +31,10 @@ const FIRST_ZXID: i64 = 1;
 pub struct SnapshotOptions {
     /// The path on the new servers of the source's [top](zkcells::internal::tree::Scope::top). Default: the same path.
     pub target: Option<ZkPath>,
-    /// Whether all nodes are open to all clients, whatever their ACLs. This raises each `aversion`. Default: no.
+    /// Whether all nodes get `stated_acl` instead of their own ACLs. This raises each `aversion`. Default: no.
     pub no_acl: bool,
+    /// The ACL of the ancestors that the source lacks. Default: empty, for one that protects the nodes below them.
+    pub stated_acl: Vec<Acl>,
     /// Nodes become containers if their new path matches one of these filters.
     pub containers: Vec<PathFilter>,
 }
@@ -54,7 +56,8 @@ pub struct WrittenSnapshot {
     pub max_data_length: usize,
     /// The ancestors that the source lacks, or has as virtual nodes. They are empty.
     pub ancestors: Vec<ZkPath>,
-    /// The `ancestors` that have got the ACLs of the protected nodes below them. The others are open to all clients.
+    /// The `ancestors` that have got the ACLs of the protected nodes below them. The others have the stated ACL, or
+    /// else are open to all clients.
     pub protected_ancestors: Vec<ZkPath>,
 }
 
@@ -91,6 +94,8 @@ pub struct WrittenSnapshot {
 ///
 /// - `Io` if `data_dir` contains anything but `lost+found`, or cannot be written.
 /// - `InvalidAcl` if `source` has no ACLs, unless [`SnapshotOptions::no_acl`] is set.
+/// - `InvalidAcl` if a missing ancestor needs [`SnapshotOptions::stated_acl`], because no user may write the protected
+///   nodes below it.
 /// - `BadArguments` if no node is left to write, or if a node would replace one of the servers' own.
 /// - The errors of `source`, other than `NoAuth`.
 ///
@@ -221,7 +226,12 @@ impl<'a> TreeWriter<'a> {
         if is_above_cells(entry) {
             return self.add_missing(path, entry.stat.num_children);
         }
-        let acl = if self.options.no_acl { &[] } else { checked_acl(entry)? };
+        let options = self.options;
+        let acl = if options.no_acl { &options.stated_acl } else { &entry.acl };
+        if acl.is_empty() && !options.no_acl {
+            let why = "the source has no ACLs; use --no-acl to open all nodes to all clients";
+            return Err(invalid_acl(&entry.path, why));
+        }
         let stat = Stat {
             // Dropping the ACL raises `aversion`, so that a later backup does not reuse the old ACL from its base.
             aversion: entry.stat.aversion.wrapping_add(self.options.no_acl.into()),
@@ -254,9 +264,12 @@ impl<'a> TreeWriter<'a> {
 
     /// Writes an ancestor that the source lacks.
     fn add_missing(&mut self, path: ZkPath, cversion: i32) -> Result<(), Error> {
-        let offset = self.write(path.clone(), &[], &[], Stat { cversion, ..self.new_stat })?;
+        let acl = &self.options.stated_acl;
+        let offset = self.write(path.clone(), &[], acl, Stat { cversion, ..self.new_stat })?;
         self.written.ancestors.push(path.clone());
-        self.missing_parents.add(path, offset);
+        if acl.is_empty() {
+            self.missing_parents.add(path, offset);
+        }
         Ok(())
     }
 
@@ -285,6 +298,12 @@ impl<'a> TreeWriter<'a> {
         acl: &[Acl],
         stat: Stat,
     ) -> Result<AclOffset, Error> {
+        if acl.iter().any(|it| it.scheme == "auth") {
+            return Err(invalid_acl(
+                &path,
+                "the scheme auth needs a session; name the user instead",
+            ));
+        }
         // The `czxid` 0 distinguishes the servers' own node from an ordinary node below a chroot.
         let stat = if path == "/zookeeper" { Stat { czxid: 0, ..stat } } else { stat };
         let offset = self
@@ -301,6 +320,11 @@ impl<'a> TreeWriter<'a> {
             return Err(Error::new(OPERATION, self.dir.to_string_lossy(), ErrorKind::BadArguments)
                 .with_detail("no persistent node could be read, so no snapshot was written"));
         }
+        if let Some(path) = self.missing_parents.without_owner() {
+            let why = "the source lacks this parent, and no user may write the protected nodes below it, \
+                       so it has no owner; state an ACL for missing parents with --acl";
+            return Err(invalid_acl(path, why));
+        }
         for path in std::mem::take(&mut self.reserved) {
             self.write(path, &[], &[], Stat::default())?;
         }
@@ -316,16 +340,8 @@ impl<'a> TreeWriter<'a> {
     }
 }
 
-/// Returns the ACL of `entry`, if servers can enforce it as it is.
-fn checked_acl(entry: &Entry) -> Result<&[Acl], Error> {
-    let why = if entry.acl.is_empty() {
-        "the source has no ACLs; use --no-acl to open all nodes to all clients"
-    } else if entry.acl.iter().any(|it| it.scheme == "auth") {
-        "the scheme auth needs a session; name the user instead"
-    } else {
-        return Ok(&entry.acl);
-    };
-    Err(Error::new(OPERATION, &entry.path, ErrorKind::InvalidAcl).with_detail(why))
+fn invalid_acl(path: &ZkPath, why: &str) -> Error {
+    Error::new(OPERATION, path, ErrorKind::InvalidAcl).with_detail(why)
 }
 
 fn out_of_order(path: &ZkPath) -> Error {

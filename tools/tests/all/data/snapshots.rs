@@ -344,9 +344,7 @@ fn the_missing_parents_of_a_protected_node_let_no_stranger_replace_it() {
 #[test]
 fn the_missing_root_of_a_snapshot_keeps_an_administrator() {
     for (entry, expected) in [
-        (r#"["world","anyone",1]"#, "world:anyone:rwdca\n"),
-        (r#"["world","anyone",2]"#, "world:anyone:rwdca\n"),
-        (r#"["sasl","ann",1]"#, "world:anyone:rwdca\n"),
+        (r#"["world","anyone",31]"#, "world:anyone:rwdca\n"),
         (r#"["sasl","ann",3],["sasl","bob",1]"#, "world:anyone:rc,sasl:ann:rwdca,sasl:bob:r\n"),
         (r#"["sasl","ann",3]"#, "world:anyone:rc,sasl:ann:rwdca\n"),
     ] {
@@ -357,6 +355,25 @@ fn the_missing_root_of_a_snapshot_keeps_an_administrator() {
             Some(0)
         );
         assert_eq!(work.run(&["--offline", "d", "acl", "get", "/"]).1, expected, "{entry}");
+    }
+}
+
+#[test]
+fn the_missing_parents_of_a_node_without_an_owner_need_a_stated_acl() {
+    for entry in [r#"["world","anyone",1]"#, r#"["world","anyone",2]"#, r#"["sasl","ann",1]"#] {
+        let work = Workdir::new("");
+        let node = format!(r#"{{"path":"/top/app","acl":[{entry}]}}"#);
+        let run = |args: &[&str]| restore(&work, r#""roots":["/top/app"]"#, &[&node], args);
+        let (code, _, stderr) = run(&["--data-dir", "d"]);
+        assert!(code == Some(1) && stderr.contains("--acl"), "{entry}: {stderr}");
+        assert!(!work.dir.join("d/version-2").exists());
+        assert_eq!(run(&["--data-dir", "d", "--acl", "auth::cdrwa"]).0, Some(1));
+        assert_eq!(run(&["--data-dir", "d", "--acl", "sasl:ops:cdrwa"]).0, Some(0));
+        assert_eq!(run(&["--data-dir", "all", "--acl", "sasl:ops:cdrwa", "--no-acl"]).0, Some(0));
+        let has_it =
+            |dir, path| work.run(&["--offline", dir, "acl", "get", path]).1 == "sasl:ops:rwdca\n";
+        assert!(has_it("d", "/") && has_it("d", "/top") && !has_it("d", "/top/app"));
+        assert!(has_it("all", "/top") && has_it("all", "/top/app"));
     }
 }
 

@@ -142,8 +142,9 @@ protected nodes, zk may need to authenticate as any user (--auth), or else
 
 With --data-dir, no server is contacted and --yes is not needed. New servers that
 start from DIR keep versions, zxids and times, too. PATH is then a path on these
-servers; the default is the path on the saved servers, with any chroot. --no-acl
-opens all nodes to all clients. If the backup is partial, the exit code is 3.
+servers; the default is the path on the saved servers, with any chroot. Parents that
+the backup lacks get the ACL of --acl. With --no-acl, all nodes get it, or else are
+open to all clients. If the backup is partial, the exit code is 3.
 
 The whole file is verified first. If the command is interrupted, run it again.")]
 pub(crate) struct RestoreArgs {
@@ -161,7 +162,7 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_name = "DIR")]
     #[arg(conflicts_with_all = ["keep", "force_top", "open_temporarily", "no_counters"])]
     #[arg(conflicts_with_all = ["dry_run", "save", "partial", "waves", "first", "pause", "check"])]
-    #[arg(conflicts_with_all = ["max_steps", "no_undo", "acl"])]
+    #[arg(conflicts_with_all = ["max_steps", "no_undo"])]
     pub(super) data_dir: Option<PathBuf>,
     /// A file written by zk backup, a server's data directory, or - for standard input
     pub(super) file: String,
@@ -310,8 +311,12 @@ pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<
             Some(path) => Some(target::literal(path)?),
             None => default_snapshot_target(&mut source)?,
         };
-        let options =
-            SnapshotOptions { target, no_acl: !aspects.acl, containers: args.flags.container };
+        let options = SnapshotOptions {
+            target,
+            no_acl: !aspects.acl,
+            stated_acl: args.flags.new_acl.parse()?,
+            containers: args.flags.container,
+        };
         return snapshot_report::run(context, &source, &data_dir, &options).await;
     }
     let target = match &args.target {

@@ -64,7 +64,7 @@ pub(crate) async fn run(
         let cells = Vec::from_iter(cells).join(", ");
         print_message(format!("one ensemble will serve the cells {cells}; --only restores one"));
     }
-    print_ancestors(&written);
+    print_ancestors(&written, options);
     print_next_steps(data_dir, &written);
     context.out.item(|| {
         Item::default()
@@ -76,13 +76,16 @@ pub(crate) async fn run(
     })
 }
 
-fn print_ancestors(written: &WrittenSnapshot) {
+fn print_ancestors(written: &WrittenSnapshot, options: &SnapshotOptions) {
+    let other = if options.stated_acl.is_empty() {
+        "open to all clients"
+    } else {
+        "given the ACL of --acl"
+    };
     let protected: BTreeSet<_> = written.protected_ancestors.iter().collect();
-    let (protected, open): (Vec<_>, Vec<_>) =
+    let (protected, others): (Vec<_>, Vec<_>) =
         written.ancestors.iter().partition(|path| protected.contains(path));
-    for (paths, state) in
-        [(open, "open to all clients"), (protected, "protected like the nodes below")]
-    {
+    for (paths, state) in [(others, other), (protected, "protected like the nodes below")] {
         if !paths.is_empty() {
             let paths: Vec<_> = paths.into_iter().map(display_name).collect();
             print_message(format!("not in the backup, so {state}: {}", paths.join(" ")));
