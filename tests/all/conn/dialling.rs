@@ -298,6 +298,7 @@ mod real_time {
         let options = SessionOptions::default().with_session_timeout(Duration::from_secs(30));
         let conn = ZkConn::connect(&hosts, options).await.unwrap();
         let session = conn.session("/").await.unwrap();
+        assert_eq!(near.sessions(), [session.id()]);
         let without_quorum = bind(Server::memory()).await;
         without_quorum.lose_quorum();
         let address = without_quorum.address();
@@ -316,6 +317,7 @@ mod real_time {
         let options = SessionOptions::default().with_session_timeout(Duration::from_secs(30));
         let conn = ZkConn::connect(&hosts, options).await.unwrap();
         let session = conn.session("/").await.unwrap();
+        assert_eq!(near.sessions(), [session.id()]);
         near.black_hole(Direction::ToClient);
         let before = near.opened();
         near.cut();

@@ -339,10 +339,16 @@ async fn dropped_at_random(recipe: Arc<dyn Recipe>, mut rng: Rng, turns: usize) 
         let last = pause();
         let cut = turn % 4 == 0;
         let releases = rng.bool();
+        // A cut at the end of the last turn may be noticed only now.
+        let may_be_cut = turn % 4 < 2;
         let contender = async {
             let taken = match recipe.acquire(conn.clone(), &path).await {
                 // The testkit takes a PID node for lost while it is disconnected, as it is after a cut.
-                Err(err) if !recipe.is_renewed() && err.kind() == ErrorKind::SessionExpired => {
+                Err(err)
+                    if may_be_cut
+                        && !recipe.is_renewed()
+                        && err.kind() == ErrorKind::SessionExpired =>
+                {
                     return;
                 }
                 taken => taken.unwrap(),

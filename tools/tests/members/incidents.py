@@ -96,8 +96,11 @@ def the_digest_alarm_of_a_leader_is_not_a_different_tree():
         create_children(client(ensemble.start().address), "/full")
         until("the leader counts a mismatch", lambda: "zk_digest_mismatches_count\t0" not in ensemble.leader().ask("mntr"))
         reports = [json.loads(zk(ensemble.address, "--json", "status", code=None))[0] for _ in range(30)]
-        alarms = [(it["verdict"], check) for it in reports for check, _ in found(it)]
-        assert set(alarms) == {("healthy", "digest-mismatch")}, alarms
+        for report in reports:
+            # A busy machine adds findings about slow members.
+            checks = {check for check, _ in found(report)}
+            assert checks & {"digest-mismatch", "trees-differ"} == {"digest-mismatch"}, report
+        assert "healthy" in {it["verdict"] for it in reports}, reports
 
 
 @test

@@ -87,8 +87,12 @@ module.exports = {
     await page.shows("1 child");
     await page.enter("/zk/nyc/jobs/held");
     await page.row("lock").waitFor();
+    let showPlan;
+    const measured = new Promise((resolve) => (showPlan = resolve));
+    await page.route(/dry_run/, (route) => measured.then(() => route.continue()));
     await page.press("Delete");
     const place = await buttonOf(page, "Cancel").boundingBox();
+    showPlan();
     await page.getByText("This deletes 3 nodes").waitFor();
     assert.match(await page.getByRole("dialog").innerText(), /jobs\/held\/lock\/.*still running/);
     assert.deepEqual(await buttonOf(page, "Cancel").boundingBox(), place);

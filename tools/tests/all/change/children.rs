@@ -54,6 +54,16 @@ async fn a_child_gets_the_cells_of_its_parent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_child_does_not_get_the_credentials_of_its_parent() {
+    let parent = "zk --auth digest:ann lock /zk/a/app/lock --";
+    Fleet::start().await.assert_all(&[
+        ("echo ann:word > ann; zk --auth digest:ann create --acl auth::cdrwa /zk/a/private", 0, ""),
+        (&format!("{parent} zk --auth digest:ann cat /zk/a/private"), 0, ""),
+        (&format!("{parent} zk cat /zk/a/private"), 1, "/zk/a/private: permission denied"),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_configuration_in_a_pipe_is_read_once() {
     let fleet = Fleet::start().await;
     fleet.ok("mkfifo pipe");

@@ -1,5 +1,7 @@
 //! A new node is no more open than its parent, whichever subcommand creates it.
 
+use std::collections::BTreeSet;
+
 use super::subcommands::Fleet;
 use crate::support::table::Table;
 
@@ -33,16 +35,20 @@ const CREATORS: [&str; 23] = [
     "zk queue put ACL NEW/a word; SHOW",
 ];
 
-/// Runs each creator below `parent`, and checks that all its nodes have only entries of the scheme `expected`.
-fn assert_creators(fleet: &Fleet, parent: &str, options: &str, expected: &str) {
+/// Runs each creator below `parent`, and checks that all its nodes have the ACL of the node `model`.
+fn assert_creators(fleet: &Fleet, parent: &str, options: &str, model: &str) {
+    let acls = |output: &str| -> BTreeSet<String> {
+        let acls = output.lines().filter_map(|line| line.split_once(r#""acl":"#));
+        acls.map(|(_, acl)| acl.trim_end_matches(',').to_owned()).collect()
+    };
+    let expected = acls(&fleet.ok(&format!("{USERS}; zk acl get --json {model}")));
+    assert_eq!(expected.len(), 1);
     let mut table = Table::default();
     for (number, creator) in CREATORS.iter().enumerate() {
         let script = creator.replace("SHOW", "zk acl get -R --json NEW").replace("ACL", options);
         let script = script.replace("NEW", &format!("{parent}/{number}"));
         let (code, output, errors) = fleet.sh(&format!("{USERS}; {script}"));
-        let schemes = ["world", "digest", "ip"].into_iter();
-        let found: Vec<_> = schemes.filter(|it| output.contains(&format!("\"{it}"))).collect();
-        table.check((creator, errors), (code, found), (Some(0), vec![expected]));
+        table.check((creator, errors), (code, acls(&output)), (Some(0), expected.clone()));
     }
 }
 
@@ -54,17 +60,20 @@ async fn fleet_with_vault() -> Fleet {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_below_a_private_parent_inherit_its_acl() {
-    assert_creators(&fleet_with_vault().await, "/zk/a/vault", "", "digest");
+    assert_creators(&fleet_with_vault().await, "/zk/a/vault", "", "/zk/a/vault");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_below_an_open_parent_stay_open() {
-    assert_creators(&fleet_with_vault().await, "/zk/a/app", "", "world");
+    assert_creators(&fleet_with_vault().await, "/zk/a/app", "", "/zk/a/app");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stated_acl_wins() {
-    assert_creators(&fleet_with_vault().await, "/zk/a/vault", "--acl ip:127.0.0.1:cdrwa", "ip");
+    let fleet = fleet_with_vault().await;
+    let options = "--acl ip:127.0.0.1:cdrwa";
+    fleet.ok(&format!("zk create {options} /zk/a/model"));
+    assert_creators(&fleet, "/zk/a/vault", options, "/zk/a/model");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -79,8 +88,8 @@ async fn only_an_acl_that_is_known_and_admits_its_creator_is_inherited() {
     ));
     let is_open = "zk acl get /zk/a/vault/$NAME | grep -q world:anyone";
     let rows = [
-        ("zk create /zk/a/own/a word; zk cat /zk/a/own/a; ZK_AUTH=digest:bob zk cat /zk/a/own/a", 1, "permission denied"),
-        ("zk touch /zk/a/readable/a; ZK_AUTH= zk cat /zk/a/readable/a; ZK_AUTH= zk set /zk/a/readable/a 1", 1, "permission denied"),
+        ("zk create /zk/a/own/a word; zk cat /zk/a/own/a; ! ZK_AUTH=digest:bob zk cat /zk/a/own/a", 0, "permission denied"),
+        ("zk touch /zk/a/readable/a; ZK_AUTH= zk cat /zk/a/readable/a; ! ZK_AUTH= zk set /zk/a/readable/a 1", 0, "permission denied"),
         ("zk create /zk/a/shared/a word", 1, "--acl"),
         ("zk queue put /zk/a/shared/q word", 1, "--acl"),
         ("zk create /zk/a/box/a word", 1, "--acl"),
@@ -98,9 +107,9 @@ async fn only_an_acl_that_is_known_and_admits_its_creator_is_inherited() {
         ("zk sync --acl auth::cdrwa /zk/b/app/dir /zk/a/vault/s --yes", 2, "--no-acl"),
         ("zk cp --acl auth::cdrwa /zk/b/app/config /zk/a/vault/s", 2, "--no-acl"),
         ("zk mv --acl auth::cdrwa /zk/b/app/config /zk/a/vault/s", 2, "--no-acl"),
-        ("printf 'create --acl auth::cdrwa /zk/a/m\\ncreate /zk/a/m/a' | zk multi -; ZK_AUTH= zk cat /zk/a/m/a", 1, "permission denied"),
+        ("printf 'create --acl auth::cdrwa /zk/a/m\\ncreate /zk/a/m/a' | zk multi -; zk cat /zk/a/m/a; ! ZK_AUTH= zk cat /zk/a/m/a", 0, "permission denied"),
         ("zk touch /zk/a/late; zk touch /zk/a/late/a --save late; zk acl set auth::cdrwa /zk/a/late
-          zk apply late --yes; ZK_AUTH= zk cat /zk/a/late/a", 1, "permission denied"),
+          zk apply late --yes; zk cat /zk/a/late/a; ! ZK_AUTH= zk cat /zk/a/late/a", 0, "permission denied"),
     ];
     let scripts = rows.map(|(script, ..)| format!("{USERS}; {script}"));
     let rows =

@@ -80,8 +80,8 @@ async fn an_exclude_in_a_cell_that_is_down_does_not_prevent_the_backup_of_the_ot
     let file = site.work.dir.join("cells.json");
     let config = fs::read_to_string(&file).unwrap().replacen('{', r#"{"dead": "127.0.0.1:1","#, 1);
     fs::write(file, config).unwrap();
-    site.zk("--timeout 3s backup /zk -o saved --exclude dead/app/secret", 3);
-    site.zk("--timeout 3s backup /zk/*/app -o saved --exclude typo", 2);
+    site.zk("backup /zk -o saved --exclude dead/app/secret", 3);
+    site.zk("backup /zk/*/app -o saved --exclude typo", 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
