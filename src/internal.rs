@@ -52,6 +52,7 @@ pub mod servers {
 pub mod store {
     pub use crate::conn::memory::ensemble::access::ClientIdentity;
     pub use crate::conn::memory::ensemble::frontend::Frontend;
+    pub use crate::conn::memory::ensemble::json::read_tree_file;
     pub use crate::conn::memory::ensemble::state::EnsembleState;
     pub use crate::conn::memory::ensemble::transaction::Transaction;
     pub use crate::conn::memory::ensemble::tree::DataNode;
@@ -69,7 +70,7 @@ pub mod telemetry {
 /// The library itself needs each of them, so they cannot move to the tools, and a copy could drift apart from them.
 pub mod tree {
     // Plans must create parents, detect another ensemble and report failed writes as `create_all` and `remove_all` do.
-    pub use crate::tree::ancestors::{is_shared, parent_options};
+    pub use crate::tree::ancestors::{check_new_levels, is_shared, parent_options};
     pub use crate::tree::batch::attribute_error;
     pub use crate::tree::lost_write::repeat_if_lost;
     pub use crate::tree::pin::{Recognition, TreeIdentity, TreePin};

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
-use std::io::{ErrorKind as IoKind, Read as _};
+use std::io::ErrorKind as IoKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -350,7 +350,9 @@ impl CellsBuilder {
         let system_file = self.named_file().is_none().then_some(&self.environment.default_file);
         let target = self.file_to_edit()?;
         for file in system_file.into_iter().chain([&target]).filter(|file| file.exists()) {
-            if file.is_file() && read_bounded(file).is_ok_and(|text| text.trim_ascii().is_empty()) {
+            let is_empty =
+                |bytes: Vec<u8>| zkcells_text::decode(&bytes).is_ok_and(|it| it.trim().is_empty());
+            if file.is_file() && read_bounded(file).is_ok_and(is_empty) {
                 continue;
             }
             let (entries, _) = self.clone().config_file(file).read(&mut FileStamps::new())?;
@@ -364,6 +366,16 @@ impl CellsBuilder {
             }
         }
         Ok(target)
+    }
+
+    /// Returns the bytes of the configuration file `file`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if it cannot be read, or is too large.
+    #[doc(hidden)] // For `zk`, which edits files within the same limit.
+    pub fn read_file(file: &Path) -> std::io::Result<Vec<u8>> {
+        read_bounded(file)
     }
 
     fn parse(&self, text: &[u8], file: &Path) -> Result<FileEntries> {
@@ -438,10 +450,5 @@ pub(super) fn config_error(place: &str, why: impl Into<String>) -> Error {
 }
 
 pub(super) fn read_bounded(file: &Path) -> std::io::Result<Vec<u8>> {
-    let mut text = Vec::new();
-    File::open(file)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut text)?;
-    if text.len() as u64 > MAX_FILE_BYTES {
-        return Err(std::io::Error::other("it is larger than 1 MiB"));
-    }
-    Ok(text)
+    zkcells_text::read_at_most(&File::open(file)?, MAX_FILE_BYTES)
 }

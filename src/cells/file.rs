@@ -243,11 +243,6 @@ fn read_cell(
     fields: Vec<(String, ConfigValue)>,
     context: &FileContext<'_>,
 ) -> Result<CellConfig, String> {
-    // This comes first, so that an unknown key beside `replicas` does not hide the advice.
-    if fields.iter().any(|(key, _)| key == "replicas") {
-        let advice = "use \"addrs\" with one ensemble, and a mirror for local copies";
-        return Err(format!("replicas: a cell cannot have several ensembles; {advice}"));
-    }
     let mut address = None;
     // The address is replaced at the end.
     let mut cell = CellConfig::new(name, Address::Memory(None));
@@ -296,13 +291,16 @@ fn read_cell(
             "tunnel" => cell.tunnel = Some(read_bool(&key, &value)?),
             "max_read_bytes" => {
                 let found = value.describe();
-                let why = format!("max_read_bytes: found {found}; expected a number of bytes");
+                let why = format!(
+                    "max_read_bytes: found {found}; expected a number of bytes, or a size such as \"64M\""
+                );
                 cell.max_read_bytes = Some(read_size(&value).ok_or(why)?);
             }
             "gateway_port" => {
                 let found = value.describe();
                 let why = format!("gateway_port: found {found}; expected a number from 1 to 65535");
-                let port = read_size(&value).and_then(|number| u16::try_from(number).ok());
+                let ConfigValue::Number(number) = value else { return Err(why) };
+                let port = number.parse().ok();
                 cell.gateway_port = Some(port.filter(|port| *port != 0).ok_or(why)?);
             }
             "acl" => cell.acl = Some(read_acl(value)?),
@@ -321,7 +319,7 @@ fn read_cell(
 
 fn read_size(value: &ConfigValue) -> Option<usize> {
     match value {
-        ConfigValue::Number(number) => number.parse().ok(),
+        ConfigValue::Number(text) | ConfigValue::Text(text) => zkcells_text::parse_size(text).ok(),
         _ => None,
     }
 }
@@ -430,7 +428,7 @@ fn read_string(name: &str, value: ConfigValue, expected: &str) -> Result<String,
 
 pub(super) fn parse_timeout(text: &str) -> Result<Duration, String> {
     let expected = "expected a duration such as \"15s\" or \"500ms\"";
-    match humantime::parse_duration(text) {
+    match zkcells_text::parse_duration(text) {
         Ok(timeout) => check_timeout(timeout),
         Err(err) => Err(format!("session_timeout: found {text:?} ({err}); {expected}")),
     }

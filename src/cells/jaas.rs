@@ -53,7 +53,9 @@ impl Auth {
     ///
     /// # Errors
     ///
-    /// `Config` if the file cannot be read, other users may write it, or it has no secret of that scheme.
+    /// `Config` if the file cannot be read, other users may write it, or it has no secret of that scheme. The file may
+    /// end with one line end. A `digest` or `sasl` secret must have no other, no control character, no blank around the
+    /// user or the password, and no `digest:` before them, because each would make another identity.
     pub fn from_file(scheme: &str, file: impl AsRef<Path>) -> Result<Auth> {
         let file = file.as_ref();
         Auth::read(scheme, file).map_err(|why| {

@@ -20,12 +20,7 @@ pub(super) enum ConfigValue {
 impl ConfigValue {
     /// Parses `text`. The error is one line, with the line and the column in `text`.
     pub(super) fn parse(text: &[u8]) -> Result<ConfigValue, String> {
-        if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") {
-            return Err("it is UTF-16; save it as UTF-8".into());
-        }
-        // Some editors write a byte order mark.
-        let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
-        serde_json::from_slice(text).map_err(|err| err.to_string())
+        zkcells_text::json::parse(&zkcells_text::decode(text)?)
     }
 
     /// Describes the value for an error message.

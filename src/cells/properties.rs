@@ -2,13 +2,15 @@
 
 use std::path::Path;
 
-use zkcells_wire::properties::parse;
+use zkcells_text::properties::parse;
 
 use super::builder::read_bounded;
 use crate::model::{Error, ErrorKind, Result, Secret, StorePassword, Tls};
 
 impl Tls {
     /// Reads the settings `zookeeper.ssl.*` from the properties file of a Java client or of Kafka.
+    ///
+    /// As in Java, the file is Latin-1, unless it has a byte order mark.
     ///
     /// If the file has `zookeeper.client.secure`, it must be `true`. Other settings are ignored, and so is
     /// `zookeeper.ssl.quorum.*`. As in Java, relative file names start at the working directory. Host names are
@@ -38,16 +40,14 @@ impl Tls {
 /// Returns the text of a properties file. The error is one line.
 pub(super) fn read(file: &Path) -> Result<String, String> {
     let bytes = read_bounded(file).map_err(|err| format!("the file cannot be read: {err}"))?;
-    // Java reads Latin-1.
-    let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
-    Ok(bytes.iter().copied().map(char::from).collect())
+    Ok(zkcells_text::decode_latin1(&bytes)?.into_owned())
 }
 
 /// Returns the TLS settings in the `text` of a properties file. The error is one line that quotes no value.
 pub(super) fn settings(text: &str) -> Result<Tls, String> {
     let mut found = None;
     // In sorted order, `passwordPath` replaces `password`, as in Java.
-    for (key, value) in parse(text) {
+    for (key, value) in parse(text)? {
         let name = match key.strip_prefix("zookeeper.ssl.") {
             Some(name) if !name.starts_with("quorum.") => name,
             None if key == "zookeeper.client.secure" => "client.enable",

@@ -41,7 +41,7 @@ const VARIABLES: [Variable; 7] = [
         get: |it| text_of(it.options.max_request),
         set: |it, text| {
             let bytes =
-                text.parse().map_err(|_| format!("found {text:?}; expected a number of bytes"))?;
+                zkcells_text::parse_size(text).map_err(|why| format!("found {text:?}; {why}"))?;
             check_max_request(bytes).map(|bytes| it.options.max_request = Some(bytes))
         },
     },

@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::fs::File;
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use zkcells_os::files::others_may_write;
@@ -47,12 +46,8 @@ impl Secret {
         if others_may_write(&open.metadata().map_err(unreadable)?) {
             return Err(format!("other users may write the file {shown}; run: chmod go-w {shown}"));
         }
-        let mut text = String::new();
-        open.take(MAX_FILE_BYTES + 1).read_to_string(&mut text).map_err(unreadable)?;
-        if text.len() as u64 > MAX_FILE_BYTES {
-            return Err(format!("the file {shown} is larger than 64 KiB"));
-        }
-        let text = text.trim_start_matches('\u{feff}');
+        let bytes = zkcells_text::read_at_most(&open, MAX_FILE_BYTES).map_err(unreadable)?;
+        let text = &*zkcells_text::decode(&bytes).map_err(|err| unreadable(err.into()))?;
         let trimmed = text.strip_suffix('\n').unwrap_or(text);
         Ok(Secret::new(trimmed.strip_suffix('\r').unwrap_or(trimmed)))
     }
@@ -108,7 +103,7 @@ impl Auth {
     /// The scheme of Kerberos credentials. Servers report their identities in the scheme `sasl`.
     pub(crate) const KERBEROS: &str = "kerberos";
 
-    /// Credentials for any scheme.
+    /// Credentials for any scheme. The secret is sent exactly as it is; [`from_file`](Self::from_file) checks it.
     pub fn new(scheme: impl Into<String>, secret: Secret) -> Self {
         Auth { scheme: scheme.into(), secret, file: None }
     }
@@ -117,9 +112,9 @@ impl Auth {
     pub(crate) fn with_secret(scheme: &str, secret: Secret) -> Result<Self, String> {
         match scheme {
             "" => Err("the scheme is empty; expected digest, sasl or kerberos".into()),
-            "digest" | "sasl" if !secret.expose().contains(':') => {
-                Err(format!("the secret of {scheme} has no colon; expected user:password"))
-            }
+            "digest" | "sasl" => zkcells_text::accounts::check_login(secret.expose())
+                .map(|()| Auth::new(scheme, secret))
+                .map_err(|why| format!("the secret of {scheme} {why}")),
             Auth::KERBEROS => {
                 service_and_host(secret.expose())?;
                 Ok(Auth::new(scheme, secret))

@@ -257,15 +257,24 @@ fn host_and_port(part: &str, default: Option<u16>) -> Result<String, String> {
     if part.is_empty() {
         return Err("a host is missing".into());
     }
+    if part.contains(char::is_whitespace) {
+        return Err(format!("{part:?} has a blank (separate hosts with commas)"));
+    }
     let (host, port) = match part.strip_prefix('[') {
         Some(rest) => {
             let Some((v6, port)) = rest.split_once(']') else {
                 return Err(format!("{part:?} has no closing bracket"));
             };
+            if v6.contains('%') {
+                return Err(format!("{v6:?} has a zone, which is not supported (use a host name)"));
+            }
             if v6.parse::<Ipv6Addr>().is_err() {
                 return Err(format!("{v6:?} is not an IPv6 address"));
             }
             (format!("[{v6}]"), port)
+        }
+        None if part.matches(':').count() == 2 && !part.contains("::") => {
+            return Err(format!("{part:?} has two ports (name only the client port)"));
         }
         None if part.matches(':').count() > 1 => {
             return Err(format!("{part:?} has more than one colon (write IPv6 as [::1]:2181)"));

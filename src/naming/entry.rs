@@ -108,7 +108,10 @@ impl Service {
         if data.is_empty() {
             return (service, bad);
         }
-        let value = match serde_json::from_slice(data) {
+        let value = match zkcells_text::decode(data)
+            .map_err(String::from)
+            .and_then(|text| zkcells_text::json::parse(&text))
+        {
             Ok(Value::Object(object)) => object,
             Ok(_) => return (service, vec!["expected a JSON object".into()]),
             Err(err) => return (service, vec![format!("expected JSON: {err}")]),

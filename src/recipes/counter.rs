@@ -40,7 +40,7 @@ fn decode(layout: CounterLayout, data: &[u8]) -> Option<i64> {
         _ if data.is_empty() => Some(0),
         CounterLayout::CuratorInteger => Some(i32::from_be_bytes(data.try_into().ok()?).into()),
         CounterLayout::CuratorLong => Some(i64::from_be_bytes(data.try_into().ok()?)),
-        CounterLayout::Text => str::from_utf8(data).ok()?.trim().parse().ok(),
+        CounterLayout::Text => zkcells_text::decode(data).ok()?.trim().parse().ok(),
     }
 }
 

@@ -42,7 +42,7 @@ impl Layout {
     pub(crate) fn stored_limit(self, data: &[u8]) -> Option<u32> {
         match self {
             Layout::Native => LimitRecord::parse(data),
-            Layout::Kazoo => str::from_utf8(data).ok()?.trim().parse().ok(),
+            Layout::Kazoo => zkcells_text::decode(data).ok()?.trim().parse().ok(),
             _ => None,
         }
     }

@@ -343,7 +343,7 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
                 return Err(Error::new(OP, path, ErrorKind::BadVersion));
             }
             let Some(node) = node else { return Ok(data.clone()) };
-            let Ok(old) = serde_json::from_slice::<T>(&node.data) else { return Ok(data.clone()) };
+            let Some(old) = json::parse::<T>(&node.data) else { return Ok(data.clone()) };
             self.with_unknown_fields(OP, node, serde_json::to_vec(&old).ok(), &data)
         })
         .await
@@ -421,8 +421,10 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
         new: &[u8],
     ) -> Result<Vec<u8>> {
         let path = self.path(op)?;
-        unknown_fields::merge::<T>(&node.data, old.as_deref().unwrap_or(new), new)
-            .map_err(|why| Error::new(op, path, ErrorKind::BadData).with_detail(why.to_string()))
+        let failed = |why: String| Error::new(op, path, ErrorKind::BadData).with_detail(why);
+        let stored = zkcells_text::decode(&node.data).map_err(|err| failed(err.into()))?;
+        unknown_fields::merge::<T>(stored.as_bytes(), old.as_deref().unwrap_or(new), new)
+            .map_err(|why| failed(why.to_string()))
     }
 
     /// Writes the result of `compute` with `retry_change`, queued in `turns` if given. Creates missing ancestors.

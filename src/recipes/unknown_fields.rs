@@ -15,12 +15,12 @@
 //! Unknown values are copied as text, which keeps their numbers exact.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
-use std::fmt;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
-use serde::de::{DeserializeOwned, Deserializer, MapAccess, Visitor};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
+use zkcells_text::json::Members;
 
 /// The depth below which values count as text. Serde decodes no deeper, except into a `RawValue`.
 const MAX_DEPTH: usize = 128;
@@ -126,7 +126,7 @@ impl<'a> Json<'a> {
             }
             Some(b'{') if depth < MAX_DEPTH => {
                 // A key may be no Unicode.
-                let Ok(Members(members)) = serde_json::from_str(text) else {
+                let Ok(Members::<String>(members)) = serde_json::from_str(text) else {
                     return Ok(Json { text, kind: Kind::Scalar });
                 };
                 let members =
@@ -621,29 +621,5 @@ impl<'t, 'a> Moves<'t, 'a> {
     fn next_array(&mut self) -> usize {
         self.arrays += 1;
         self.arrays
-    }
-}
-
-/// The members of an object, in their order.
-struct Members<'a>(Vec<(String, &'a RawValue)>);
-
-impl<'de> Deserialize<'de> for Members<'de> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(Members(Vec::new()))
-    }
-}
-
-impl<'de> Visitor<'de> for Members<'de> {
-    type Value = Self;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
-        while let Some(member) = map.next_entry()? {
-            self.0.push(member);
-        }
-        Ok(self)
     }
 }

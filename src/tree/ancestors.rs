@@ -59,6 +59,31 @@ pub(super) fn creates(paths: Vec<ZkPath>, child: &CreateOptions) -> Result<Vec<M
     Ok(ops)
 }
 
+/// The most levels that are created for one path. Each repeats the names above it, so their size is quadratic.
+pub(crate) const MAX_NEW_LEVELS: usize = 1000;
+
+/// Checks that at most 1,000 levels of `path` are missing. Only a deeper path costs a request.
+///
+/// # Errors
+///
+/// `BadPath` if more are missing, and the errors of `exists`.
+///
+/// # Cancel safety
+///
+/// It only reads.
+pub async fn check_new_levels(conn: &dyn Conn, path: &ZkPath) -> Result<()> {
+    let slash = path.as_str().rmatch_indices('/').nth(MAX_NEW_LEVELS - 1);
+    let Some((end @ 1.., _)) = slash else { return Ok(()) };
+    let ancestor = ZkPath::new(path.as_str().split_at(end).0)?;
+    if exist(conn, &[ancestor], "create").await?.pop().transpose()? != Some(false) {
+        return Ok(());
+    }
+    let start: String = path.as_str().chars().take(80).collect();
+    let why =
+        format!("at most {MAX_NEW_LEVELS} levels of a path may be missing; use a shorter one");
+    Err(Error::new("create", format!("{start}…"), ErrorKind::BadPath).with_detail(why))
+}
+
 /// Returns the missing ancestors of `path`, from the top down.
 ///
 /// Ancestors above an existing ancestor are ignored, because this client may have no access to them.
@@ -67,7 +92,8 @@ pub(super) async fn missing(
     path: &ZkPath,
     operation: &'static str,
 ) -> Result<Vec<ZkPath>> {
-    let ancestors: Vec<ZkPath> = ancestors(path).collect();
+    check_new_levels(conn, path).await.map_err(|err| err.with_op(operation))?;
+    let ancestors: Vec<ZkPath> = ancestors(path).take(MAX_NEW_LEVELS).collect();
     let exists = exist(conn, &ancestors, operation).await?;
     let mut missing = Vec::new();
     for (path, exists) in ancestors.into_iter().zip(exists) {

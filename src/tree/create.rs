@@ -41,6 +41,7 @@ use crate::runtime::join::join_all;
 /// # Errors
 ///
 /// - `NodeExists` if `path` exists.
+/// - `BadPath` if more than 1,000 levels of `path` are missing.
 /// - `InvalidAcl` if an ancestor is missing, and the ACL lets no client write.
 /// - `NoCellRoot` if the root of the cell is missing, and either the ensemble has other nodes, or the root would be
 ///   open to all clients although the node is not.

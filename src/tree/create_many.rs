@@ -110,7 +110,10 @@ async fn missing_ancestors(
 ) -> Result<Vec<ZkPath>> {
     let mut implied = HashSet::new();
     for path in given {
-        for ancestor in ancestors::ancestors(path) {
+        if !path.parent().is_some_and(|parent| given.contains(&parent)) {
+            ancestors::check_new_levels(conn, path).await.map_err(|err| err.with_op(operation))?;
+        }
+        for ancestor in ancestors::ancestors(path).take(ancestors::MAX_NEW_LEVELS) {
             // Higher ancestors are collected when the loop visits `ancestor`, or already were.
             if given.contains(&ancestor) || !implied.insert(ancestor) {
                 break;

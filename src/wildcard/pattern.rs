@@ -5,11 +5,8 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use super::escape::escape;
-use super::syntax::{self, Parsed};
+use super::syntax::{self, MAX_TAIL_BYTES, Parsed};
 use crate::model::{Error, ErrorKind, Result, ZkPath};
-
-/// The longest alternative from the first wildcard or brace on. A search copies it for each match.
-const MAX_TAIL_BYTES: usize = 1024;
 
 /// An absolute path that may contain wildcards, such as `/zk/*/vt/tablets/{a,b}-?`.
 ///
@@ -242,9 +239,7 @@ fn parse(text: &str) -> Result<Vec<Component>, String> {
             tail_bytes += 1 + parsed.alternatives.iter().map(|it| it.glob.len()).max().unwrap_or(0);
         }
         if tail_bytes > MAX_TAIL_BYTES {
-            return Err(format!(
-                "it continues for over {MAX_TAIL_BYTES} bytes from its first wildcard"
-            ));
+            return Err(syntax::too_long());
         }
         components.push(Component::new(parsed)?);
     }

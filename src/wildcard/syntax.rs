@@ -48,6 +48,14 @@ pub(super) struct Parsed {
 /// The limit of alternatives in a whole pattern. Several braces multiply, so a short text could have millions.
 const MAX_ALTERNATIVES: usize = 1000;
 
+/// The longest alternative from the first wildcard or brace on. A search copies it for each match.
+pub(super) const MAX_TAIL_BYTES: usize = 1024;
+
+/// Returns the reason for refusing a pattern beyond `MAX_TAIL_BYTES`.
+pub(super) fn too_long() -> String {
+    format!("it continues for over {MAX_TAIL_BYTES} bytes from its first wildcard")
+}
+
 /// Parses `component`, which follows so many `earlier` alternatives. An error explains why it is malformed.
 pub(super) fn parse(component: &str, earlier: usize) -> Result<Parsed, String> {
     let mut rest = component.chars().peekable();
@@ -60,6 +68,11 @@ pub(super) fn parse(component: &str, earlier: usize) -> Result<Parsed, String> {
         parsed.has_braces |= c == '{';
         if earlier * parsed.alternatives.len() * tails.len() > MAX_ALTERNATIVES {
             return Err(format!("its braces make more than {MAX_ALTERNATIVES} alternatives"));
+        }
+        // Each alternative copies the text around the braces, so a long pattern is refused before that.
+        let length = parsed.alternatives.first().map_or(0, |first| first.glob.len());
+        if parsed.alternatives.len() * tails.len() > 1 && length > MAX_TAIL_BYTES {
+            return Err(too_long());
         }
         let heads = std::mem::take(&mut parsed.alternatives);
         for head in heads {

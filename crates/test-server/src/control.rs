@@ -78,9 +78,7 @@ fn bad_request(why: impl ToString) -> (StatusCode, String) {
 impl SessionQuery {
     fn session(&self) -> Result<Option<i64>, (StatusCode, String)> {
         let parse = |text: &String| {
-            let digits = text.strip_prefix("0x").unwrap_or(text);
-            let number = u64::from_str_radix(digits, 16);
-            number.map(u64::cast_signed).map_err(|_| bad_request("expected session=0x1234"))
+            zkcells_wire::parse_id(text).ok_or_else(|| bad_request("expected session=0x1234"))
         };
         self.session.as_ref().map(parse).transpose()
     }

@@ -3,7 +3,6 @@
 //! All errors are one line of text that names the file.
 
 use std::fs::File;
-use std::io::Read as _;
 use std::path::Path;
 
 use pkcs8::PrivateKeyInfoRef;
@@ -143,17 +142,15 @@ fn read(file: &Path, part: StorePart, unlock: Unlock<'_>) -> Result<StoreContent
     if part == StorePart::ChainAndKey && others_may_write(&open.metadata().map_err(unreadable)?) {
         return Err(format!("other users may write the file {shown}; run: chmod go-w {shown}"));
     }
-    let mut bytes = Vec::new();
-    open.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(unreadable)?;
-    let text = String::from_utf8_lossy(&bytes);
-    let content = if bytes.len() as u64 > MAX_FILE_BYTES {
-        Err("it is larger than 4 MiB".into())
-    } else if bytes.starts_with(&JKS_MAGIC) {
+    let bytes = zkcells_text::read_at_most(&open, MAX_FILE_BYTES).map_err(unreadable)?;
+    // Only the comments of a PEM file are not ASCII, and they may have any encoding.
+    let pem = zkcells_text::decode_latin1(&bytes).ok().filter(|text| text.contains("-----BEGIN "));
+    let content = if bytes.starts_with(&JKS_MAGIC) {
         read_jks(&bytes, part, unlock)
     } else if bytes.starts_with(&JCEKS_MAGIC) {
         Err(format!("JCEKS is not supported; {CONVERT_STORE}"))
-    } else if text.contains("-----BEGIN ") {
-        read_pem(text.trim_start_matches('\u{feff}'), part, unlock)
+    } else if let Some(text) = pem {
+        read_pem(&with_clean_lines(&text), part, unlock)
     } else if Certificate::from_der(&bytes).is_ok() {
         Ok(StoreContent { certificates: vec![bytes.clone().into()], keys: Vec::new() })
     } else if bytes.first() == Some(&SEQUENCE) {
@@ -162,6 +159,15 @@ fn read(file: &Path, part: StorePart, unlock: Unlock<'_>) -> Result<StoreContent
         Err("it is not a PEM, PKCS12 or JKS file".into())
     };
     content.map_err(|why| format!("{shown}: {why}"))
+}
+
+/// Moves each `BEGIN` to the start of its line, where the parser looks for it.
+///
+/// Files that `cat` has joined may lack a line end between them, or have a byte order mark there.
+fn with_clean_lines(text: &str) -> String {
+    let ascii: String = text.chars().filter(char::is_ascii).collect();
+    let split = ascii.replace("----------BEGIN ", "-----\n-----BEGIN ");
+    zkcells_text::lines(&split).flat_map(|(_, line)| [line.trim(), "\n"]).collect()
 }
 
 fn read_pem(text: &str, part: StorePart, unlock: Unlock<'_>) -> Result<StoreContent, String> {
@@ -178,4 +184,25 @@ fn read_pem(text: &str, part: StorePart, unlock: Unlock<'_>) -> Result<StoreCont
         return Ok(StoreContent { certificates, keys: key.into_iter().collect() });
     };
     Ok(StoreContent { certificates, keys: vec![decrypt_pem_key(rest, unlock)?] })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn joined_pem_files_lose_no_certificate() {
+        let pem = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----";
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for between in ["\n", "", "\u{feff}", "\r\n\u{feff}", "\n# café\n  "] {
+            let text = format!("{pem}{between}{pem}");
+            let wide =
+                format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+            for bytes in [text.into_bytes(), wide] {
+                std::fs::write(&file, bytes).unwrap();
+                let unlock = Unlock { password: None, setting: "" };
+                assert_eq!(read_trusted(file.path(), unlock).unwrap().len(), 2, "{between:?}");
+            }
+        }
+    }
 }

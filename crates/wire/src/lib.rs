@@ -31,7 +31,6 @@ pub mod frame;
 mod jute;
 pub mod membership;
 mod multi;
-pub mod properties;
 pub mod quota;
 pub mod raw;
 mod records;
@@ -53,7 +52,7 @@ pub use records::{Acl, ClientInfo};
 pub use request::Request;
 pub use response::Response;
 pub use srvr::{SrvrReply, parse_version};
-pub use stat::Stat;
+pub use stat::{Stat, parse_id};
 
 #[cfg(test)]
 mod tests;

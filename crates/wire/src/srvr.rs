@@ -49,7 +49,7 @@ impl<'a> SrvrReply<'a> {
             received: number("Received:"),
             connections: number("Connections:"),
             outstanding: number("Outstanding:"),
-            zxid: field("Zxid:").and_then(parse_zxid),
+            zxid: field("Zxid:").and_then(crate::parse_id),
             nodes: number("Node count:"),
         }
     }
@@ -58,10 +58,6 @@ impl<'a> SrvrReply<'a> {
 fn without_build(version: &str) -> Option<&str> {
     let mut parts = version.split(|c: char| !c.is_ascii_alphanumeric() && c != '.');
     parts.next().filter(|version| !version.is_empty())
-}
-
-fn parse_zxid(text: &str) -> Option<i64> {
-    u64::from_str_radix(text.strip_prefix("0x")?, 16).ok().map(u64::cast_signed)
 }
 
 /// Returns the first three numbers of a ZooKeeper version, or `None` if it has fewer. Vendors append their own.

@@ -112,8 +112,19 @@ fn hexadecimal<S: Serializer>(session: &i64, serializer: S) -> Result<S::Ok, S::
 
 fn from_hexadecimal<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i64, D::Error> {
     let text = String::deserialize(deserializer)?;
-    let id = text.strip_prefix("0x").and_then(|digits| u64::from_str_radix(digits, 16).ok());
-    id.map(u64::cast_signed).ok_or_else(|| de::Error::custom("expected a session id such as 0x1f"))
+    parse_id(&text).ok_or_else(|| de::Error::custom("expected a session id such as 0x1f"))
+}
+
+/// Parses a session id or a zxid as servers print it: `0x`, and hexadecimal digits.
+///
+/// ```
+/// use zkcells_wire::parse_id;
+/// assert_eq!(["0x1f", "0xffffffffffffffff", "1f"].map(parse_id), [Some(31), Some(-1), None]);
+/// ```
+pub fn parse_id(text: &str) -> Option<i64> {
+    let digits = text.strip_prefix("0x").or(text.strip_prefix("0X"))?;
+    let id = u64::from_str_radix(digits, 16).ok().filter(|_| !digits.starts_with('+'))?;
+    Some(id.cast_signed())
 }
 
 fn time(millis: i64) -> SystemTime {

@@ -63,22 +63,6 @@ fn bad_keys_are_errors() {
 }
 
 #[test]
-fn a_cell_with_replicas_gets_the_same_advice_whatever_its_other_keys() {
-    for fields in [
-        r#""replicas": ["a:1", "b:1"]"#,
-        r#""replicas": [], "require": 1"#,
-        r#""require": 1, "max_lease": "5s", "reads": "compare", "exclude": [], "replicas": ["a:1"]"#,
-        r#""addrs": "a:1", "replicas": "b:1""#,
-    ] {
-        assert_eq!(
-            message(&format!("{{\"global\": {{{fields}}}}}")),
-            "key \"global\": replicas: a cell cannot have several ensembles; use \"addrs\" with one \
-             ensemble, and a mirror for local copies"
-        );
-    }
-}
-
-#[test]
 fn bad_values_are_errors() {
     let cell = "expected \"host:port,host:port\" or {\"addrs\": \"host:port,host:port\", …}";
     let auth = "expected {\"scheme\": \"digest\", \"file\": \"path\"} or \

@@ -12,7 +12,7 @@ use crate::model::{Error, ErrorKind, Result};
 pub(crate) trait Json: Serialize + DeserializeOwned {
     /// Parses the data of a node; `None` if it holds something else.
     fn from_json(data: &[u8]) -> Option<Self> {
-        serde_json::from_slice(data).ok()
+        parse(data)
     }
 
     /// Encodes the value as the data of a node.
@@ -36,10 +36,17 @@ pub(crate) fn encode<T: Serialize + ?Sized>(
     })
 }
 
+/// Parses `data`; `None` if it is not a `T`.
+pub(crate) fn parse<T: DeserializeOwned>(data: &[u8]) -> Option<T> {
+    serde_json::from_str(&zkcells_text::decode(data).ok()?).ok()
+}
+
 /// Parses `data`, or returns a `BadData` error of `op` on `path`. The error never has the data, which may be secret.
 pub(crate) fn decode<T: DeserializeOwned>(op: &'static str, path: &str, data: &[u8]) -> Result<T> {
-    serde_json::from_slice(data)
-        .map_err(|err| Error::new(op, path, ErrorKind::BadData).with_detail(describe::<T>(&err)))
+    let failed = |why: String| Error::new(op, path, ErrorKind::BadData).with_detail(why);
+    let text = zkcells_text::decode(data).or(Err("the data is not valid JSON: it is not text"));
+    serde_json::from_str(&text.map_err(|why| failed(why.into()))?)
+        .map_err(|err| failed(describe::<T>(&err)))
 }
 
 /// Explains why data is not a `T`. Serde's messages quote the data, so only their parts about `T` are used.

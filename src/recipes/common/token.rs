@@ -125,7 +125,7 @@ impl<'de> Deserialize<'de> for Token {
 
 fn parse(text: &str) -> Option<Token> {
     let mut parts = text.rsplitn(3, '/');
-    let zxid = i64::from_str_radix(parts.next()?.strip_prefix("0x")?, 16).ok()?;
+    let zxid = zkcells_wire::parse_id(parts.next()?).filter(|zxid| *zxid >= 0)?;
     let mode = match parts.next()? {
         "w" => LockMode::Exclusive,
         "r" => LockMode::Shared,

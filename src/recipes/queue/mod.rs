@@ -397,7 +397,7 @@ impl Queue {
         Wait::new("take", &self.path, async move |limit| {
             loop {
                 let claim = this.take_one(&limit).await?;
-                if let Ok(value) = serde_json::from_slice(claim.data()) {
+                if let Some(value) = super::common::json::parse(claim.data()) {
                     return Ok((value, claim));
                 }
                 this.set_aside(claim, "it is not JSON of the expected type").await?;

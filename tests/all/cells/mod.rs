@@ -2,6 +2,7 @@
 
 mod configuration;
 mod existing_ensembles;
+mod input;
 pub(crate) mod reload;
 mod roots;
 mod secrets;

@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 use regex::Regex;
 
 /// The sources of all crates but `os`.
-const FOLDERS: [&str; 10] = [
+const FOLDERS: [&str; 11] = [
     "src",
     "tools/change/src",
     "tools/data/src",
@@ -16,6 +16,7 @@ const FOLDERS: [&str; 10] = [
     "tools/server/src",
     "crates/test-server/src",
     "crates/testkit/src",
+    "crates/text/src",
     "crates/tls/src",
     "crates/wire/src",
     "tools/zk/src",

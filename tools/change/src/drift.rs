@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use zkcells::tree::Entry;
 use zkcells::{Error, ErrorKind, Result, ZkPath};
+use zkcells_data::decode::Compression;
 
 use crate::fields::{self, FieldName, FieldValues};
 use crate::openness::is_private;
@@ -17,6 +18,10 @@ const FORMAT: &str = "(format)";
 const LAYOUT: &str = "(layout)";
 /// The name of the field that is reported if all clients may read a node in only some cells.
 const ACL: &str = "(acl)";
+/// The most memory for the fields of the compressed copies of one node.
+const MAX_UNPACKED_BYTES: usize = 256 << 20;
+/// The memory for one field in one cell, apart from its text.
+const FIELD_BYTES: usize = 200;
 
 /// Which nodes a [`Comparison`] gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -175,6 +180,40 @@ impl ComparedNode<'_> {
 
     fn has_equal_data(&self) -> bool {
         self.copies.windows(2).all(|two| matches!(two, [one, other] if one.data == other.data))
+    }
+
+    /// Like [`fields`](Self::fields), with [`fields::fields_or_data`].
+    ///
+    /// # Errors
+    ///
+    /// `TooLarge` if the fields of the compressed copies take more than 256 MiB.
+    pub fn unpacked_fields(
+        &self,
+        ignored: &[FieldName],
+        secrets: Secrets,
+    ) -> Result<Vec<FieldValues>> {
+        let mut bytes = 0;
+        let split = |path: &ZkPath, data: &[u8]| {
+            if bytes > MAX_UNPACKED_BYTES {
+                return Vec::new();
+            }
+            let fields = fields::fields_or_data(path, data);
+            if Compression::of(data).is_some() {
+                let size =
+                    |(name, value): &(String, String)| FIELD_BYTES + name.len() + value.len();
+                bytes += fields.iter().map(size).sum::<usize>();
+            }
+            if bytes > MAX_UNPACKED_BYTES { Vec::new() } else { fields }
+        };
+        let fields = self.fields(split, ignored, secrets);
+        if bytes <= MAX_UNPACKED_BYTES {
+            return Ok(fields);
+        }
+        let why = format!(
+            "its copies unpack to more than {} MiB; compare fewer cells",
+            MAX_UNPACKED_BYTES >> 20
+        );
+        Err(Error::new("", self.below, ErrorKind::TooLarge).with_detail(why))
     }
 
     /// Compares the fields that `split` finds in each copy, as [`fields::fields_or_data`] does, and masks their `secrets`.

@@ -155,6 +155,7 @@ impl Assessed {
         let journal_error = journal.as_ref().err().filter(|_| !change.header.no_undo).cloned();
         let mut file = match journal.and_then(|it| it.map(|it| it.begin(&change)).transpose()) {
             Ok(file) => file,
+            Err(err) if err.kind() == ErrorKind::Config => return Err(err),
             // The journal would only have listed this change, so the change can do without it.
             Err(_) if change.header.no_undo => None,
             Err(_) if journal_error.is_some() && consent.accepts_no_journal => None,

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::{self, File};
 use std::hash::{BuildHasher as _, RandomState};
-use std::io::{self, BufRead as _, BufReader, BufWriter, Read as _, Seek as _, SeekFrom, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, Read as _, Seek as _, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::{Duration, SystemTime};
@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use zkcells::internal::tree::TreeIdentity;
 use zkcells::{Acl, Error, ErrorKind, Result};
 use zkcells_os::files;
+use zkcells_text::TextReader;
 
 use crate::Fingerprint;
 use crate::rollout::{Edit, EditState, Plan, Rollout, RolloutEvent, is_conflict};
@@ -32,6 +33,13 @@ const RECENT: Duration = Duration::from_secs(24 * 3600);
 const MAX_AGE: Duration = Duration::from_secs(30 * 24 * 3600);
 /// The longest line that is read. An edit has the old and the new data of a node.
 const MAX_LINE_BYTES: u64 = 1 << 30;
+/// The longest first line. A wrong file is refused after that.
+const MAX_HEADER_BYTES: u64 = 16 << 20;
+/// What people write to turn a setting on or off. As the name of a directory, it is a mistake.
+const SWITCH_WORDS: [&str; 14] = [
+    "off", "no", "n", "false", "0", "none", "null", "disable", "disabled", "on", "yes", "y",
+    "true", "1",
+];
 /// How much of the end of a file is read to find its `Line::End`, which is shorter.
 const TAIL_BYTES: u64 = 64;
 /// How many of the last changes are searched for interrupted ones.
@@ -319,7 +327,9 @@ impl Change {
         let file = File::open(path).map_err(|err| file_error(path, err))?;
         let mut content = Content::default();
         let mut has_begun = false;
-        read_lines(&file, path, |line| has_begun |= content.add(line).is_some())?;
+        // An editor may have changed the encoding, or dropped the last line end.
+        let text = TextReader::new(BufReader::new(file)).chain(&b"\n"[..]);
+        read_lines(text, path, |line| has_begun |= content.add(line).is_some())?;
         content.into_change(EditState::Pending).filter(|_| !has_begun).ok_or_else(|| damaged(path))
     }
 }
@@ -334,8 +344,9 @@ fn file_error(path: &Path, err: io::Error) -> Error {
 }
 
 fn damaged(path: &Path) -> Error {
-    Error::new("", path.display().to_string(), ErrorKind::BadData)
-        .with_detail("the plan is incomplete, or from another version of zk; make the plan again")
+    Error::new("", path.display().to_string(), ErrorKind::BadData).with_detail(
+        "it is not a plan, is incomplete, or is from another version of zk; make the plan again",
+    )
 }
 
 /// The directory of the journal.
@@ -371,14 +382,26 @@ impl Journal {
     ///
     /// # Errors
     ///
-    /// `Io` if the user has no home directory.
+    /// `Io` if the user has no home directory. `Config` if `ZK_JOURNAL` starts with `~`, or looks like another switch
+    /// than `off`.
     pub fn from_env() -> Result<Option<Journal>> {
         let variable =
             |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
         if let Some(directory) = variable("ZK_JOURNAL") {
-            return Ok((directory != Path::new("off")).then_some(Journal(directory)));
+            let text = directory.to_string_lossy();
+            let word = text.trim().trim_matches(['"', '\'']).to_lowercase();
+            let why = match &*text {
+                "off" => return Ok(None),
+                _ if word.starts_with('~') => "the shell has not expanded its ~; write $HOME",
+                _ if SWITCH_WORDS.contains(&&*word) => {
+                    "expected off, or a directory such as ./journal"
+                }
+                _ => return Ok(Some(Journal(directory))),
+            };
+            return Err(Error::new("", "ZK_JOURNAL", ErrorKind::Config).with_detail(why));
         }
         let state = variable("XDG_STATE_HOME")
+            .filter(|state| !state.starts_with("~"))
             .or_else(|| variable("LOCALAPPDATA"))
             .or_else(|| Some(std::env::home_dir()?.join(".local/state")))
             .ok_or_else(|| {
@@ -562,7 +585,7 @@ impl Journal {
         }
         let mut content = Content::default();
         let mut change = None;
-        let length = read_lines(&file, &path, |line| {
+        let length = read_lines(BufReader::new(&file), &path, |line| {
             // The events follow the edits, so the plan is complete at the first event. Each event is replayed as it is
             // read, because there may be too many to keep in memory.
             let Some(event) = content.add(line) else { return };
@@ -597,7 +620,7 @@ impl Journal {
         let may_restore = listed.header.undoes.is_some() || listed.ending != Some(Ending::Done);
         let Some(file) = File::open(&path).ok().filter(|_| may_restore) else { return };
         // Without these events, an undo may need `--other-tree`.
-        let _ = read_lines(&file, &path, |line| {
+        let _ = read_lines(BufReader::new(&file), &path, |line| {
             if let Line::Event(event) = line {
                 earlier.follow_restore(&event);
             }
@@ -615,15 +638,15 @@ fn is_unused_change(path: &Path) -> io::Result<bool> {
     Ok(START.starts_with(&start) && files::try_lock(&file)?)
 }
 
-/// Passes the whole lines of `file`, whose name is `path`, to `add`. Returns their length.
-fn read_lines(file: &File, path: &Path, mut add: impl FnMut(Line)) -> Result<u64> {
-    let mut reader = BufReader::new(file);
+/// Passes the whole lines of the file `path` to `add`. Returns their length.
+fn read_lines(mut reader: impl BufRead, path: &Path, mut add: impl FnMut(Line)) -> Result<u64> {
+    let mut limit = MAX_HEADER_BYTES;
     let mut line = Vec::new();
     let mut length = 0;
     let mut has_edits = false;
     loop {
         line.clear();
-        let read = (&mut reader).take(MAX_LINE_BYTES).read_until(b'\n', &mut line);
+        let read = (&mut reader).take(limit).read_until(b'\n', &mut line);
         read.map_err(|err| file_error(path, err))?;
         if !line.ends_with(b"\n") {
             return Ok(length);
@@ -631,11 +654,12 @@ fn read_lines(file: &File, path: &Path, mut add: impl FnMut(Line)) -> Result<u64
         length += line.len() as u64;
         match serde_json::from_slice(&line) {
             Ok(parsed) => {
+                limit = MAX_LINE_BYTES;
                 has_edits |= matches!(parsed, Line::Edit(_));
                 add(parsed);
             }
             // The header shows if an edit is missing, and an undo can do without an event.
-            Err(_) if has_edits => {}
+            Err(_) if has_edits || line.trim_ascii().is_empty() => {}
             Err(_) => return Err(damaged(path)),
         }
     }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use futures::future::try_join_all;
 use futures::stream::{self, StreamExt as _};
 use zkcells::internal::CellConfig;
-use zkcells::internal::tree::parent_options;
+use zkcells::internal::tree::{check_new_levels, parent_options};
 use zkcells::{
     Acl, Auth, CellName, Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Identity,
     Perms, Result, ZkPath,
@@ -83,6 +83,7 @@ impl NewAcls {
         if !self.may_inherit(dir) {
             return Ok(self.stated.clone());
         }
+        check_new_levels(conn, dir).await?;
         let ancestors = std::iter::successors(Some(dir.clone()), ZkPath::parent);
         let ancestors = ancestors.filter(|path| self.is_in_cell(path)).collect();
         let known = read_parent_acls(conn, ancestors).await;
@@ -247,6 +248,10 @@ impl Parents<'_> {
             }
             acl => acl?,
         };
+        // Otherwise each node of a deep new tree would search all its ancestors again.
+        if let Some(planned) = self.planned.get_mut(&key_of(dir)) {
+            *planned = acl.as_slice().into();
+        }
         if acl.is_empty() || permissions(&acl, &[]).has(Perms::READ | Perms::CREATE) {
             return Ok(Vec::new());
         }

@@ -534,7 +534,12 @@ pub fn one_line(text: &str) -> String {
 }
 
 fn escaped(text: &str) -> String {
-    if text.is_empty() { "(empty)".into() } else { decode::escaped(text).replace('\n', "\\n") }
+    let escaped = decode::escaped(text).replace('\n', "\\n");
+    match text {
+        "" => "(empty)".into(),
+        _ if text.trim_matches([' ', '\t']) != text => format!("\"{escaped}\""),
+        _ => escaped,
+    }
 }
 
 #[cfg(test)]

@@ -39,12 +39,12 @@ pub(super) struct CommonOptions {
     global_addrs: Option<String>,
 
     /// The session timeout to request from the servers [default: 30s]
-    #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, global = true, value_name = "DURATION", value_parser = zkcells_text::parse_duration)]
     #[arg(env = "ZK_SESSION_TIMEOUT", hide_env_values = true)]
     session_timeout: Option<Duration>,
 
     /// The timeout for each operation [default: 10s] [env: ZK_TIMEOUT]
-    #[arg(long, global = true, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, global = true, value_name = "DURATION", value_parser = zkcells_text::parse_duration)]
     pub(super) timeout: Option<Duration>,
 
     /// The timeout for each operation, which is `timeout` unless that limits a wait, or else `$ZK_TIMEOUT`.
@@ -52,8 +52,9 @@ pub(super) struct CommonOptions {
     pub(super) operation_timeout: Option<Duration>,
 
     /// The jute.maxbuffer of the servers, for nodes above 1 MiB
-    #[arg(long, global = true, value_name = "BYTES")]
+    #[arg(long, global = true, value_name = "SIZE")]
     #[arg(env = "ZK_MAX_REQUEST", hide_env_values = true)]
+    #[arg(value_parser = zkcells_text::parse_size::<usize>)]
     max_request: Option<usize>,
 
     /// Accept stale reads from a server in read-only mode
@@ -472,7 +473,7 @@ impl SideSecurity {
 /// Returns `$ZK_TIMEOUT`. If clap read it, it would also become the `--timeout` of the subcommands that wait.
 pub(super) fn timeout_variable() -> Result<Option<Duration>, String> {
     let text = std::env::var("ZK_TIMEOUT").ok().filter(|text| !text.is_empty());
-    let parsed = text.as_deref().map(humantime::parse_duration).transpose();
+    let parsed = text.as_deref().map(zkcells_text::parse_duration).transpose();
     parsed.map_err(|err| format!("invalid ZK_TIMEOUT: {err}"))
 }
 

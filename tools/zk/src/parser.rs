@@ -213,13 +213,8 @@ fn suggest(mut err: clap::Error, words: &[OsString]) -> clap::Error {
     let typed_flag = text(ContextKind::InvalidArg);
     let typed_subcommand = text(ContextKind::InvalidSubcommand).to_lowercase();
     let zk = program();
-    let subcommand_tip = if matches!(&*typed_subcommand, "serve" | "server") {
-        Some(format!("use '{zk} gateway', '{zk} ui' or '{zk} test-server'"))
-    } else {
-        let foreign =
-            FOREIGN_COMMANDS.iter().find(|(subcommand, _)| *subcommand == typed_subcommand);
-        foreign.map(|(_, ours)| format!("use '{zk} {ours}'"))
-    };
+    let foreign = FOREIGN_COMMANDS.iter().find(|(subcommand, _)| *subcommand == typed_subcommand);
+    let subcommand_tip = foreign.map(|(_, ours)| format!("use '{zk} {ours}'"));
     let foreign_flag = FOREIGN_FLAGS.iter().find(|(subcommand, flag, _)| {
         (*flag == typed_flag || *flag == typed_subcommand)
             && usage.contains(&format!("{zk} {subcommand} "))

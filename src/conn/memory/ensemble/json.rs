@@ -1,11 +1,11 @@
 //! Loads nodes into a `MemoryEnsemble`, from a JSON object of paths and values or from saved entries.
 
 use std::collections::BTreeMap;
-use std::fmt;
+use std::fs::File;
+use std::path::Path;
 
 use bytes::Bytes;
-use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
-use serde_json::Value;
+use zkcells_text::json::{self, Members};
 
 use super::state::EnsembleState;
 use super::transaction::is_system_node;
@@ -13,6 +13,23 @@ use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, MAX_REQUEST, Op, Request, Result, Version, ZkPath,
 };
 use crate::tree::Entry;
+use crate::tree::ancestors::MAX_NEW_LEVELS;
+
+/// The size limit of a file with a tree.
+const MAX_FILE_BYTES: u64 = 256 << 20;
+
+/// Returns the text of a file for [`MemoryEnsemble::from_json`](crate::MemoryEnsemble::from_json).
+///
+/// # Errors
+///
+/// `Io` if it cannot be read, is no text, or is larger than 256 MiB.
+pub fn read_tree_file(file: &Path) -> Result<String> {
+    File::open(file).and_then(|open| json::read_object(&open, MAX_FILE_BYTES)).map_err(|err| {
+        Error::new("load", file.display().to_string(), ErrorKind::Io)
+            .with_detail("expected a readable file with JSON such as {\"/zk/nyc/motd\": \"hello\"}")
+            .with_cause(err)
+    })
+}
 
 /// Parses `text` into paths and data, parents first. `source` names its origin in errors.
 ///
@@ -22,17 +39,26 @@ use crate::tree::Entry;
 pub(crate) fn parse(text: &str, source: &str) -> Result<BTreeMap<ZkPath, String>> {
     let fail = |detail: String| Error::new("load", source, ErrorKind::BadData).with_detail(detail);
     let expected = "expected an object of paths and values, as in {\"/zk/nyc/motd\": \"hello\"}";
-    let entries: JsonEntries = serde_json::from_str(text.trim_start_matches('\u{feff}'))
-        .map_err(|err| fail(format!("{err}; {expected}")))?;
+    let text = zkcells_text::decode(text.as_bytes()).map_err(|err| fail(err.into()))?;
+    let entries: Members<'_> =
+        json::parse(&text).map_err(|why| fail(format!("{why}; {expected}")))?;
     let mut nodes = BTreeMap::new();
     for (key, value) in entries.0 {
         let path = ZkPath::new(&key).map_err(|err| {
             let why = err.detail().unwrap_or_default();
             fail(format!("key {key:?}: {why}; expected an absolute path such as \"/zk/nyc/motd\""))
         })?;
-        let data = match value {
-            Value::String(text) => text,
-            other => other.to_string(),
+        if path.components().count() > MAX_NEW_LEVELS {
+            let start: String = key.chars().take(80).collect();
+            return Err(fail(format!(
+                "key {start:?}…: a path may have at most {MAX_NEW_LEVELS} levels"
+            )));
+        }
+        let data = match value.get() {
+            string if string.starts_with('"') => {
+                json::parse(string).map_err(|why| fail(format!("key {key:?}: {why}")))?
+            }
+            other => json::compact(other),
         };
         if nodes.insert(path, data).is_some() {
             return Err(fail(format!("key {key:?} appears twice; expected each path once")));
@@ -101,40 +127,13 @@ impl EnsembleState {
         if self.tree.get(path).is_some() {
             return self.write(None, |writes| writes.set(path, Some(data), Version::Any)).map(drop);
         }
-        let mut at = ZkPath::root();
-        for component in path.components() {
-            at = at.child(component);
-            if self.tree.get(&at).is_none() {
-                let data = if at == *path { data.clone() } else { Bytes::new() };
-                let options = CreateOptions::default().with_acl(Acl::open());
-                self.write(None, |writes| writes.create(at.as_str(), Some(data), &options))?;
-            }
+        let above = std::iter::successors(Some(path.clone()), ZkPath::parent);
+        let missing: Vec<_> = above.take_while(|at| self.tree.get(at).is_none()).collect();
+        for at in missing.iter().rev() {
+            let data = if at == path { data.clone() } else { Bytes::new() };
+            let options = CreateOptions::default().with_acl(Acl::open());
+            self.write(None, |writes| writes.create(at.as_str(), Some(data), &options))?;
         }
         Ok(())
-    }
-}
-
-/// The entries of an object in order. A map of `serde_json` would drop duplicate keys.
-struct JsonEntries(Vec<(String, Value)>);
-
-impl<'de> Deserialize<'de> for JsonEntries {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Pairs;
-        impl<'de> Visitor<'de> for Pairs {
-            type Value = JsonEntries;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("an object")
-            }
-
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<JsonEntries, A::Error> {
-                let mut entries = Vec::new();
-                while let Some(entry) = map.next_entry()? {
-                    entries.push(entry);
-                }
-                Ok(JsonEntries(entries))
-            }
-        }
-        deserializer.deserialize_map(Pairs)
     }
 }

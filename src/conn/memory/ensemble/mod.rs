@@ -11,7 +11,7 @@ pub(super) mod disconnected;
 pub(super) mod events;
 pub(super) mod expiry;
 pub(crate) mod frontend;
-pub(super) mod json;
+pub(crate) mod json;
 pub(super) mod local_sessions;
 mod quotas;
 pub(super) mod session_params;
@@ -79,8 +79,8 @@ impl MemoryEnsemble {
 
     /// Creates an ensemble from a JSON object of paths and values.
     ///
-    /// Strings are stored as text, other values as compact JSON. Missing parents become empty
-    /// nodes. Paths are those on the server, for example `/zk/nyc/vt/tablets/100`.
+    /// Strings are stored as text, and other values as they are written, without white space. Missing parents become
+    /// empty nodes. Paths are those on the server, for example `/zk/nyc/vt/tablets/100`, with at most 1,000 levels.
     ///
     /// # Errors
     ///
@@ -93,17 +93,11 @@ impl MemoryEnsemble {
     ///
     /// # Errors
     ///
-    /// `Io` if the file cannot be read. `BadData`, with the file, the key and what was expected.
+    /// `Io` if the file cannot be read, or is larger than 256 MiB. `BadData`, with the file, the key and what was expected.
     pub fn load(file: impl AsRef<Path>) -> Result<Self> {
         let file = file.as_ref();
         let source = file.display().to_string();
-        let text = std::fs::read_to_string(file).map_err(|err| {
-            Error::new("load", source.as_str(), ErrorKind::Io)
-                .with_detail(
-                    "expected a readable file with JSON such as {\"/zk/nyc/motd\": \"hello\"}",
-                )
-                .with_cause(err)
-        })?;
+        let text = json::read_tree_file(file)?;
         Self::from_text(Some(source.clone()), &text, &source)
     }
 

@@ -54,13 +54,31 @@ pub async fn plan_create(
 ///
 /// It only reads.
 pub async fn missing_ancestors(conn: &dyn Conn, paths: &[ZkPath]) -> BTreeSet<ZkPath> {
-    let is_below_cell = |path: &ZkPath| !path.is_root() && !is_shared(path);
     let mut ancestors = BTreeSet::new();
     for path in paths {
-        ancestors
-            .extend(std::iter::successors(path.parent(), ZkPath::parent).take_while(is_below_cell));
+        for ancestor in
+            std::iter::successors(path.parent(), ZkPath::parent).take_while(is_below_cell)
+        {
+            // The ancestors of a known one are known, too.
+            if !ancestors.insert(ancestor) {
+                break;
+            }
+        }
     }
-    let reads = ancestors.into_iter().map(Read::Exists).collect();
+    missing_of(conn, ancestors).await
+}
+
+/// Like [`missing_ancestors`], for only the parents of `paths`.
+pub(super) async fn missing_parents(conn: &dyn Conn, paths: &[ZkPath]) -> BTreeSet<ZkPath> {
+    missing_of(conn, paths.iter().filter_map(ZkPath::parent).filter(is_below_cell).collect()).await
+}
+
+fn is_below_cell(path: &ZkPath) -> bool {
+    !path.is_root() && !is_shared(path)
+}
+
+async fn missing_of(conn: &dyn Conn, paths: BTreeSet<ZkPath>) -> BTreeSet<ZkPath> {
+    let reads = paths.into_iter().map(Read::Exists).collect();
     let mut reader = BatchReader::new(conn, reads, Window::BULK);
     let mut missing = BTreeSet::new();
     while let Some(batch) = reader.next().await {

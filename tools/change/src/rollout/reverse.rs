@@ -24,13 +24,14 @@ use zkcells_data::sources::hidden_acl;
 use super::acls::{add_acls, or_empty};
 use super::apply::{MAX_ROUNDS, Part, read_with};
 use super::plan::{after_create, after_set_acl, counter_too_high, key_of, unrestorable};
+use super::planning::missing_parents;
 use super::progress::{
     CellProgress, has_data, is_half_created, is_large, is_placeholder, is_stored_acl,
 };
 use super::unreverted::{CHANGED, CHANGED_ACL, Copies, NEW_DATA, UnrevertedNodes, stays};
 use super::{
     CellOutcome, CellPlan, CellReport, Edit, EditKind, EditState, Edits, OPERATION, Page, Plan,
-    PlanAge, RolloutEvent, Supervisor, apply, missing_ancestors,
+    PlanAge, RolloutEvent, Supervisor, apply,
 };
 use crate::openness::{admits_others, is_for, is_open};
 
@@ -114,7 +115,7 @@ pub(super) struct CellReversal {
     created_children: HashMap<u64, u32>,
     /// The nodes that `plan` creates, as far as later inverses may depend on them.
     restored: HashSet<u64>,
-    /// The ancestors of the current page's deleted nodes that are missing, too.
+    /// The parents of the current page's deleted nodes that are missing, too.
     missing: BTreeSet<ZkPath>,
     /// Who this client is, if the plan has temporary ACLs. Servers before 3.7 do not report it.
     identities: Vec<Identity>,
@@ -284,7 +285,7 @@ impl CellReversal {
         let deletes = edits.iter().filter(|edit| matches!(edit, Edit::Delete(_)));
         let deleted: Vec<_> = deletes.map(|edit| edit.path().clone()).collect();
         let nodes = read_nodes(conn, &needed, progress);
-        let (nodes, missing) = tokio::join!(biased; nodes, missing_ancestors(conn, &deleted));
+        let (nodes, missing) = tokio::join!(biased; nodes, missing_parents(conn, &deleted));
         let nodes = nodes?;
         self.missing = missing;
         if let Some(edit) = edits.iter().find(|edit| edit.is_later_acl()) {

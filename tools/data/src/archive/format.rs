@@ -16,6 +16,7 @@ use zkcells::internal::tree::Scope;
 use zkcells::tree::{Entry, depth_first};
 use zkcells::{Acl, Error, ErrorKind, Mode, Perms, Stat, ZkPath, null};
 use zkcells_os::files;
+use zkcells_text::TextReader;
 use zkcells_wire::rules::MAX_TTL_MILLIS;
 
 use super::BackupOptions;
@@ -23,6 +24,11 @@ use crate::decode::is_terminal_control;
 use crate::sources::{CaptureInfo, Consistency, Place, Source};
 
 const VERSION: u64 = 2;
+/// How the header starts if `zk` has written it.
+const SIGNATURE: &[u8] = br#"{"zkcells_backup""#;
+/// The size limit of a header that starts otherwise, because another tool has rewritten it.
+const MAX_FOREIGN_HEADER_BYTES: u64 = 1 << 20;
+const NO_BACKUP: &str = "it is not a backup of zkcells";
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 /// The size limit of a line in bytes. It exceeds the Base64 size of the largest possible node.
 const MAX_LINE_BYTES: u64 = 400 << 20;
@@ -181,8 +187,9 @@ impl NodeLine {
             (None, Some(text)) => STANDARD.decode(text).map_err(io::Error::other)?.into(),
             (Some(_), Some(_)) => return Err(io::Error::other("it has both data and base64")),
         };
+        let owner = self.owner.map_or(Some(0), |text| zkcells_wire::parse_id(&text));
         let owner =
-            self.owner.map_or(Ok(0), |it| u64::from_str_radix(it.trim_start_matches("0x"), 16));
+            owner.ok_or_else(|| io::Error::other("its owner is not a session id such as 0x1f"))?;
         // `cversion` counts creates and deletes, so without children it is twice the sequence counter.
         let cversion =
             self.next.checked_mul(2).ok_or_else(|| io::Error::other("next is too large"))?;
@@ -209,7 +216,7 @@ impl NodeLine {
             cversion,
             aversion,
             num_children,
-            ephemeral_owner: owner.map_err(io::Error::other)?.cast_signed(),
+            ephemeral_owner: owner,
             data_length: data.len().try_into().unwrap_or(i32::MAX),
         };
         let entry =
@@ -268,7 +275,7 @@ pub(super) type Saved = (ZkPath, Result<Entry, Error>);
 
 /// Reads the nodes of a backup one by one, and checks their order and count.
 pub(super) struct BackupReader<'a> {
-    text: Box<dyn BufRead + Send + 'a>,
+    lines: Lines<'a>,
     pub(super) header: HeaderLine,
     previous: Option<ZkPath>,
     /// The number of nodes read so far.
@@ -284,15 +291,14 @@ impl<'a> BackupReader<'a> {
         if text.fill_buf()?.starts_with(&ZSTD_MAGIC) {
             text = decompress(text)?;
         }
-        let byte_order_mark = "\u{feff}".as_bytes();
-        if text.fill_buf()?.starts_with(byte_order_mark) {
-            text.consume(byte_order_mark.len());
+        if text.fill_buf()?.starts_with(b"PK") {
+            return Err(io::Error::other("it is a zip archive; use zk unzip"));
         }
-        let first = match text.fill_buf()? {
-            [b'{', ..] => read_line(&mut text)?,
-            [b'P', b'K', ..] => return Err(io::Error::other("it is a zip archive; use zk unzip")),
-            _ => Vec::new(),
-        };
+        let mut lines = Lines { text: TextReader::new(text), number: 0 };
+        let first = lines.first().map_err(|err| match err.kind() {
+            io::ErrorKind::InvalidData => io::Error::other(format!("{NO_BACKUP}: {err}")),
+            _ => err,
+        })?;
         let header =
             match serde_json::from_slice(&first).ok().map(|it: VersionField| it.zkcells_backup) {
                 Some(VERSION) => serde_json::from_slice(&first)?,
@@ -301,9 +307,9 @@ impl<'a> BackupReader<'a> {
                         "its format has version {version}; update zkcells"
                     )));
                 }
-                None => return Err(io::Error::other("it is not a backup of zkcells")),
+                None => return Err(io::Error::other(NO_BACKUP)),
             };
-        Ok(BackupReader { text, header, previous: None, nodes: 0, roots: 0 })
+        Ok(BackupReader { lines, header, previous: None, nodes: 0, roots: 0 })
     }
 
     pub(super) fn scope(&self) -> Scope {
@@ -312,16 +318,14 @@ impl<'a> BackupReader<'a> {
 
     /// Returns the next node, or `None` at a valid end.
     pub(super) fn next(&mut self) -> io::Result<Option<Saved>> {
-        // Lines count from 1, and the first is the header.
-        let number = self.nodes + 2;
         self.read().map_err(|err| match err.raw_os_error() {
             Some(_) => err,
-            None => io::Error::other(format!("line {number}: {err}")),
+            None => io::Error::other(format!("line {}: {err}", self.lines.number)),
         })
     }
 
     fn read(&mut self) -> io::Result<Option<Saved>> {
-        let text = read_line(&mut self.text)?;
+        let text = self.lines.next(MAX_LINE_BYTES)?;
         if text.is_empty() {
             return Err(io::Error::other("the backup is incomplete: its last line is missing"));
         }
@@ -368,16 +372,53 @@ impl<'a> BackupReader<'a> {
                 format!("the last line counts {end} nodes, but the file has {}", self.nodes)
             }
             // Reading to the end also verifies the checksum.
-            None if !self.text.fill_buf()?.is_empty() => "more text follows the end".into(),
+            None if !self.lines.next(MAX_FOREIGN_HEADER_BYTES)?.is_empty() => {
+                "more text follows the end".into()
+            }
             None => return Ok(()),
         };
         Err(io::Error::other(why))
     }
 }
 
-fn read_line(text: &mut impl BufRead) -> io::Result<Vec<u8>> {
-    let mut line = Vec::new();
-    text.take(MAX_LINE_BYTES).read_until(b'\n', &mut line).map(|_| line)
+/// The lines of a backup that are not blank.
+struct Lines<'a> {
+    text: TextReader<Box<dyn BufRead + Send + 'a>>,
+    /// The number of the last line that was read.
+    number: usize,
+}
+
+impl Lines<'_> {
+    /// Returns at most `limit` bytes of the next line; nothing at the end.
+    fn next(&mut self, limit: u64) -> io::Result<Vec<u8>> {
+        loop {
+            let mut line = Vec::new();
+            self.number += 1;
+            (&mut self.text).take(limit).read_until(b'\n', &mut line)?;
+            if line.is_empty() || !line.trim_ascii().is_empty() {
+                return Ok(line);
+            }
+        }
+    }
+
+    /// Returns the first line, or only its start if it cannot be a header.
+    fn first(&mut self) -> io::Result<Vec<u8>> {
+        let mut line = self.next(MAX_FOREIGN_HEADER_BYTES)?;
+        if line.starts_with(SIGNATURE) && !line.ends_with(b"\n") {
+            (&mut self.text).take(MAX_LINE_BYTES).read_until(b'\n', &mut line)?;
+        }
+        Ok(line)
+    }
+}
+
+/// Whether `file` starts like a backup.
+pub(crate) fn has_signature(file: File) -> io::Result<bool> {
+    let mut bytes = BufReader::new(file);
+    if bytes.fill_buf()?.starts_with(&ZSTD_MAGIC) {
+        return Ok(true);
+    }
+    let mut lines = Lines { text: TextReader::new(Box::new(bytes)), number: 0 };
+    Ok(lines.next(SIGNATURE.len() as u64)? == SIGNATURE)
 }
 
 #[cfg(feature = "zstd")]

@@ -24,7 +24,7 @@
 
 mod base;
 mod cut;
-mod format;
+pub(crate) mod format;
 mod hidden_acls;
 mod parents;
 mod snapshot;

@@ -44,17 +44,26 @@ impl Compression {
 
     /// Unpacks at most one byte more than `MAX_UNPACKED`, and leaves the unread bytes in `data`.
     fn unpack_start(data: &mut &[u8]) -> Option<(Self, Vec<u8>)> {
-        Some(match *data {
-            [0x1f, 0x8b, ..] => (Self::Gzip, read_bounded(MultiGzDecoder::new(data))?),
-            [0x78, 0x01 | 0x5e | 0x9c | 0xda, ..] => {
-                (Self::Zlib, read_bounded(ZlibDecoder::new(data))?)
-            }
+        let format = Self::of(data)?;
+        let content = match format {
+            Self::Gzip => read_bounded(MultiGzDecoder::new(data)),
+            Self::Zlib => read_bounded(ZlibDecoder::new(data)),
             #[cfg(feature = "zstd")]
-            [0x28, 0xb5, 0x2f, 0xfd, ..] => {
-                (Self::Zstd, read_bounded(zstd::Decoder::with_buffer(data).ok()?)?)
-            }
-            _ => return None,
-        })
+            Self::Zstd => read_bounded(zstd::Decoder::with_buffer(data).ok()?),
+            #[cfg(not(feature = "zstd"))]
+            Self::Zstd => None,
+        };
+        Some((format, content?))
+    }
+
+    /// Returns the format that the first bytes of `data` announce.
+    pub fn of(data: &[u8]) -> Option<Self> {
+        match data {
+            [0x1f, 0x8b, ..] => Some(Self::Gzip),
+            [0x78, 0x01 | 0x5e | 0x9c | 0xda, ..] => Some(Self::Zlib),
+            [0x28, 0xb5, 0x2f, 0xfd, ..] => Some(Self::Zstd),
+            _ => None,
+        }
     }
 
     /// Compresses `content` at the default level of the format.

@@ -303,7 +303,8 @@ pub fn is_snapshot(name: &Path) -> bool {
 
 /// Whether `name` looks like a backup: compressed with zstd, or JSON with the first key of a backup.
 pub fn is_backup(name: &Path) -> bool {
-    starts_with_any(name, &[&[0x28, 0xb5, 0x2f, 0xfd], br#"{"zkcells_backup""#])
+    name.is_file()
+        && File::open(name).and_then(crate::archive::format::has_signature).unwrap_or(false)
 }
 
 impl fmt::Display for OfflineConn {

@@ -462,8 +462,5 @@ async fn check_sessions(checks: &mut NodeChecks<'_>, leader: Option<&Prober>) ->
 
 /// Parses a decimal or hexadecimal number, as Java's `Integer.getInteger` does.
 fn parse_java_number(text: &str) -> Option<u64> {
-    match text.strip_prefix("0x") {
-        Some(digits) => u64::from_str_radix(digits, 16).ok(),
-        None => text.parse().ok(),
-    }
+    zkcells_wire::parse_id(text).map(i64::cast_unsigned).or(text.parse().ok())
 }

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Read as _};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use zkcells::{Error, ErrorKind};
 use zkcells_data::offline::NumberedFile;
-use zkcells_wire::properties::parse as parse_properties;
+use zkcells_text::{Mark, properties};
 
 use super::settings::Settings;
 use crate::members::observed::epoch_of;
@@ -57,6 +57,8 @@ pub struct ServerConfig {
     trusts_logs_alone: bool,
     /// What ZooKeeper refuses in it.
     mistakes: Vec<String>,
+    /// Its files that ZooKeeper reads otherwise than an editor does, each with the reason.
+    misread: Vec<String>,
     /// Why it may have further mistakes.
     why_unchecked: Option<String>,
 }
@@ -71,13 +73,18 @@ impl ServerConfig {
         let failed = |why: String| {
             Error::new("read", file.to_string_lossy(), ErrorKind::Config).with_detail(why)
         };
-        let settings = parse_properties(&read_text(file).map_err(|err| failed(err.to_string()))?);
+        let (settings, encoding_problem) =
+            read_properties(file).map_err(|err| failed(err.to_string()))?;
         let path = |name: &str| settings.get(name).map(|value| PathBuf::from(value.trim()));
-        let data_dir = path("dataDir").ok_or_else(|| failed("it has no dataDir".into()))?;
+        let data_dir = path("dataDir")
+            .ok_or_else(|| failed(encoding_problem.unwrap_or("it has no dataDir").into()))?;
+        let describe = |file: &Path, problem: &str| format!("{}: {problem}", file.display());
+        let mut misread = Vec::from_iter(encoding_problem.map(|it| describe(file, it)));
         let dynamic = path("dynamicConfigFile").map(|file| {
-            let text =
-                read_text(&file).map_err(|err| format!("{} cannot be read: {err}", file.display()));
-            text.map(|text| parse_properties(&text))
+            let (settings, problem) = read_properties(&file)
+                .map_err(|err| format!("{} cannot be read: {err}", file.display()))?;
+            misread.extend(problem.map(|it| describe(&file, it)));
+            Ok::<_, String>(settings)
         });
         // An unreadable file stops a server, but a copy of the server's files may lack that one.
         let dynamic_problem = dynamic.clone().and_then(Result::err);
@@ -95,8 +102,21 @@ impl ServerConfig {
             is_member,
             trusts_logs_alone,
             mistakes: parsed.mistakes(),
+            misread,
             why_unchecked: dynamic_problem.or(parsed.why_unchecked()),
         })
+    }
+
+    /// Whether `file` looks like a server's configuration, even one that the server cannot read.
+    pub fn is_in(file: &Path) -> bool {
+        let is_setting = |property: properties::Property<'_>| {
+            let (key, ..) = property.parts();
+            matches!(key, "dataDir" | "dataLogDir" | "tickTime" | "clientPort")
+                || key.starts_with("server.")
+        };
+        let bytes = read_bytes(file).unwrap_or_default();
+        zkcells_text::decode_latin1(&bytes)
+            .is_ok_and(|text| properties::entries(&text).any(is_setting))
     }
 
     /// Looks in `$ZOOCFGDIR` and in the usual places for the `zoo.cfg` whose `dataDir` is `directory`.
@@ -109,14 +129,27 @@ impl ServerConfig {
     }
 }
 
-fn read_text(file: &Path) -> io::Result<String> {
+/// Returns the settings that a server reads from `file`, and why those are not what an editor shows.
+fn read_properties(file: &Path) -> io::Result<(BTreeMap<String, String>, Option<&'static str>)> {
+    let bytes = read_bytes(file)?;
+    // Java reads Latin-1, and knows no mark.
+    let text: String = bytes.iter().copied().map(char::from).collect();
+    Ok((properties::parse(&text).map_err(io::Error::other)?, encoding_problem(&bytes)))
+}
+
+fn encoding_problem(bytes: &[u8]) -> Option<&'static str> {
+    Some(match zkcells_text::split_mark(bytes).0? {
+        Mark::Utf8 => "ZooKeeper takes its byte order mark for a part of its first line",
+        Mark::Utf16 => "it is UTF-16, which ZooKeeper cannot read",
+    })
+}
+
+fn read_bytes(file: &Path) -> io::Result<Vec<u8>> {
     // Opening a pipe would block.
     if !file.metadata()?.is_file() {
         return Err(io::Error::other("it is not a regular file"));
     }
-    let mut bytes = Vec::new();
-    File::open(file)?.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    zkcells_text::read_at_most(&File::open(file)?, MAX_FILE_BYTES)
 }
 
 /// Accepts the `version-2` directory, in which a server keeps its files, in place of its parent.
@@ -146,6 +179,10 @@ pub(super) fn check(
     let mut obstacles = Obstacles { findings: Vec::new(), why_unchecked };
     for mistake in config.iter().flat_map(|it| &it.mistakes) {
         obstacles.add(mistake.clone(), "correct zoo.cfg; a comment needs a line of its own");
+    }
+    for evidence in config.iter().flat_map(|it| &it.misread) {
+        let finding = Finding::new(Check::DamagedFile, evidence.clone());
+        obstacles.findings.push(finding.with_advice("save it as UTF-8 without a byte order mark"));
     }
     obstacles.check_places(directory, without_version(log_dir));
     obstacles.check_writable(directory);
@@ -187,8 +224,8 @@ impl Obstacles {
 
     /// Returns the number in the first line of `file`; `None` if the file is missing or has none.
     fn number_in(&mut self, file: &Path, advice: &str) -> Option<i64> {
-        let text = match read_text(file) {
-            Ok(text) => text,
+        let bytes = match read_bytes(file) {
+            Ok(bytes) => bytes,
             Err(err) if err.kind() == io::ErrorKind::NotFound => return None,
             Err(err) => {
                 self.why_unchecked = Some(format!("{} cannot be read: {err}", file.display()));
@@ -196,9 +233,11 @@ impl Obstacles {
             }
         };
         // ZooKeeper accepts no spaces either.
-        let number = text.lines().next().and_then(|line| line.parse().ok());
+        let number =
+            String::from_utf8_lossy(&bytes).lines().next().and_then(|line| line.parse().ok());
         if number.is_none() {
-            self.add(format!("{} holds no number", file.display()), advice);
+            let cause = encoding_problem(&bytes).map(|it| format!(": {it}")).unwrap_or_default();
+            self.add(format!("{} holds no number{cause}", file.display()), advice);
         }
         number
     }

@@ -26,12 +26,10 @@ pub struct Survey {
     /// `None` if they could not be read.
     pub(crate) reservations: Option<Vec<Reservation>>,
     /// When the survey was made, in seconds since 1970.
-    #[serde(default)]
     pub(crate) time: u64,
     /// When the certificate of this client expires, in seconds since 1970.
     pub(crate) client_certificate_expiry: Option<u64>,
     /// The ports of the voters by id, if they were tried.
-    #[serde(default)]
     pub(crate) peer_ports: BTreeMap<u64, PeerPorts>,
     /// `None` unless the trees were read.
     pub(crate) trees: Option<TreeComparison>,
@@ -137,7 +135,6 @@ pub(crate) struct Observed {
     /// The metrics before the write test, and when the log was written or the time was up.
     pub(crate) metrics: Option<(Numbers, Numbers)>,
     /// Whether a four-letter word or an admin command has timed out, so that a missing value proves no refusal.
-    #[serde(default)]
     pub(crate) has_timed_out: bool,
     pub(crate) lag: Option<Lag>,
     /// A zxid, and the number of nodes while that zxid stood still.

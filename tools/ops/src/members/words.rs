@@ -435,7 +435,7 @@ fn parse_digests(text: &str) -> BTreeMap<i64, i64> {
 }
 
 fn parse_session(text: &str) -> Option<i64> {
-    u64::from_str_radix(text.trim().strip_prefix("0x")?, 16).ok().map(u64::cast_signed)
+    zkcells_wire::parse_id(text.trim())
 }
 
 /// Parses `wchc`: each session id is followed by one indented line for each of its watches.

@@ -125,7 +125,7 @@ checks! {
         "delete nodes, or raise the quota with \"zk quota set\"";
     LogsOnlyGrow, "logs-only-grow", Warning, "Snapshots and transaction logs are not purged.",
         "set autopurge.purgeInterval=1 and autopurge.snapRetainCount=3, or run zkCleanup.sh regularly";
-    DamagedFile, "damaged-file", Warning, "A snapshot or a transaction log is damaged.",
+    DamagedFile, "damaged-file", Warning, "A snapshot or a transaction log is damaged, or `zoo.cfg` has a byte order mark.",
         "back up the directory, and check the disk; if the server does not start, see the recovery guide";
     WillNotStart, "will-not-start", Failure, "The server would refuse to start from its data directory.",
         "back up the directory, and correct that file";

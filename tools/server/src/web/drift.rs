@@ -23,7 +23,7 @@ use zkcells::tree::ScanOptions;
 use zkcells::wildcard::Pattern;
 use zkcells::{Error, ErrorKind};
 use zkcells_change::drift::{ComparedNode, Comparison, Extent};
-use zkcells_change::fields::{FieldName, FieldValues, WHOLE_DATA, fields_of, is_json};
+use zkcells_change::fields::{FieldName, FieldValues, WHOLE_DATA, fields_of, is_json_object};
 use zkcells_change::plans::{Secrets, one_line, one_line_of};
 
 use super::extract::{Params, Source};
@@ -320,12 +320,10 @@ fn split(data: &[u8]) -> Vec<(String, String)> {
     let Some(text) = str::from_utf8(data).ok().filter(|text| text.len() <= MAX_SPLIT_BYTES) else {
         return hashed(data);
     };
-    let is_object =
-        || is_json(data) && text.trim_start_matches('\u{feff}').trim_start().starts_with('{');
     match fields_of(data) {
         Some(fields) => fields,
         // The names of its fields are too long, or not valid Unicode.
-        None if is_object() => hashed(data),
+        None if is_json_object(data) => hashed(data),
         None => vec![(WHOLE_DATA.into(), text.into())],
     }
 }

@@ -16,6 +16,7 @@ use serde_json::json;
 use subtle::ConstantTimeEq as _;
 use tokio::sync::watch;
 use zkcells::{Error, ErrorKind, Secret};
+use zkcells_text::accounts::{self, AccountKind};
 
 /// The maximum length of a user name from a proxy, in bytes. It bounds lines of the audit log.
 const MAX_NAME_BYTES: usize = 256;
@@ -47,7 +48,7 @@ pub(crate) struct Login {
 /// A token file or a password file, with the accounts from its last read.
 struct AccountFile {
     path: PathBuf,
-    parse_line: fn(&str) -> Result<Account, &'static str>,
+    kind: AccountKind,
     accounts: Mutex<Vec<Account>>,
 }
 
@@ -62,8 +63,8 @@ struct Account {
 impl Login {
     /// Reads the files of `options`.
     pub(crate) fn load(options: &LoginOptions) -> Result<Login, Error> {
-        let file = |path: &Option<PathBuf>, parse_line: fn(&str) -> _| {
-            Some(AccountFile { path: path.clone()?, parse_line, accounts: Mutex::default() })
+        let file = |path: &Option<PathBuf>, kind: AccountKind| {
+            Some(AccountFile { path: path.clone()?, kind, accounts: Mutex::default() })
         };
         let proxy = options.user_header.as_ref().map(|(name, proxies)| {
             let proxies = proxies.iter().map(IpAddr::to_canonical).collect();
@@ -72,8 +73,8 @@ impl Login {
             })
         });
         let login = Login {
-            tokens: file(&options.token_file, parse_token),
-            passwords: file(&options.password_file, parse_password),
+            tokens: file(&options.token_file, AccountKind::Token),
+            passwords: file(&options.password_file, AccountKind::Password),
             proxy: proxy.transpose()?,
             reloaded: watch::Sender::new(()),
         };
@@ -149,7 +150,7 @@ impl Login {
 
 impl AccountFile {
     fn reload(&self) -> Result<(), Error> {
-        let lines = read_accounts(&self.path, self.parse_line);
+        let lines = read_accounts(&self.path, self.kind);
         *self.accounts.lock() = lines.iter().flatten().cloned().collect();
         lines.into_iter().find_map(Result::err).map_or(Ok(()), |why| Err(config_error(why)))
     }
@@ -177,44 +178,29 @@ fn config_error(why: String) -> Error {
 /// Reads a file without its empty lines and comments. An error names the line, and never quotes it.
 ///
 /// An unreadable file yields one error.
-fn read_accounts(
-    path: &Path,
-    parse_line: fn(&str) -> Result<Account, &'static str>,
-) -> Vec<Result<Account, String>> {
+fn read_accounts(path: &Path, kind: AccountKind) -> Vec<Result<Account, String>> {
     // An operator who removes the last account means it.
     let text = match Secret::from_file_or_empty(path) {
         Ok(text) => text,
         Err(why) => return vec![Err(why)],
     };
-    let lines = text.expose().lines().zip(1..);
-    let lines =
-        lines.filter(|(line, _)| !line.trim().is_empty() && !line.trim_start().starts_with('#'));
-    let accounts = lines.map(|(line, number)| {
-        parse_line(line).map_err(|why| format!("{}, line {number}: {why}", path.display()))
+    let accounts = accounts::parse(text.expose(), kind).map(|account| {
+        let accounts::Account { line, name, secret } = account?;
+        let sent = match kind {
+            AccountKind::Password if is_hash(secret) => {
+                return Err(format!(
+                    "line {line} has a hash from htpasswd; expected USER:PASSWORD"
+                ));
+            }
+            AccountKind::Password => format!("{name}:{secret}"),
+            AccountKind::Token => secret.into(),
+        };
+        Ok(Account {
+            name: (!name.is_empty()).then(|| name.into()),
+            hash: digest(&SHA256, sent.as_bytes()),
+        })
     });
-    accounts.collect()
-}
-
-fn parse_token(line: &str) -> Result<Account, &'static str> {
-    let (name, token) = line.split_once(':').unwrap_or(("", line));
-    let token = token.trim();
-    if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        return Err("expected TOKEN or NAME:TOKEN, with a token in ASCII and without spaces");
-    }
-    let name = (!name.is_empty()).then(|| name.to_string());
-    Ok(Account { name, hash: digest(&SHA256, token.as_bytes()) })
-}
-
-fn parse_password(line: &str) -> Result<Account, &'static str> {
-    match line.split_once(':') {
-        None | Some(("", _) | (_, "")) => Err("expected USER:PASSWORD"),
-        Some((_, password)) if is_hash(password) => {
-            Err("hashes from htpasswd are not supported; expected USER:PASSWORD")
-        }
-        Some((user, _)) => {
-            Ok(Account { name: Some(user.into()), hash: digest(&SHA256, line.as_bytes()) })
-        }
-    }
+    accounts.map(|account| account.map_err(|why| format!("{}, {why}", path.display()))).collect()
 }
 
 /// Whether `password` starts like a hash: `$apr1$…` or `{SHA}…`. A hash must not become the password.
@@ -241,16 +227,18 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         for (text, count) in [("ci:one\n  # old:two\n", 1), ("", 0)] {
             std::fs::write(&file, text).unwrap();
-            assert_eq!(read_accounts(file.path(), parse_token).len(), count);
+            assert_eq!(read_accounts(file.path(), AccountKind::Token).len(), count);
         }
     }
 
     #[test]
     fn empty_passwords_and_hashes_are_rejected() {
+        let file = tempfile::NamedTempFile::new().unwrap();
         for line in
             ["ann", "ann:", ":word", "ann:$apr1$salt$hash", "ann:$y$j$hash", "ann:{SSHA}hash"]
         {
-            assert!(parse_password(line).is_err(), "{line}");
+            std::fs::write(&file, line).unwrap();
+            assert!(read_accounts(file.path(), AccountKind::Password)[0].is_err(), "{line}");
         }
     }
 }

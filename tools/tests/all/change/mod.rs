@@ -4,6 +4,7 @@ mod children;
 mod clickhouse_keeper;
 mod consent;
 mod copies;
+mod input;
 mod interruptions;
 mod large_copies;
 mod moves;

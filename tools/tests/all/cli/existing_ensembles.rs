@@ -30,7 +30,7 @@ async fn the_same_nodes_get_a_second_cell_only_after_the_first_is_removed() {
         ("cells add twin @ --root /app", 1, "the cell nyc has these nodes"),
         ("cells add all @", 0, "added"),
         ("cells rm nyc", 0, "removed"),
-        ("cells remove nyc", 1, "unknown cell"),
+        ("cells rm nyc", 1, "unknown cell"),
         ("cells add twin @/app --root /", 0, "added"),
         ("stat /zk/all/app", 0, ""),
     ] {

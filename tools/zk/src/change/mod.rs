@@ -67,13 +67,13 @@ pub(crate) struct PlanArgs {
     #[arg(long, value_name = "CELLS", value_delimiter = ',', help_heading = HEADING)]
     first: Vec<String>,
     /// Wait this long after each wave, before its check
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, help_heading = HEADING)]
+    #[arg(long, value_name = "DURATION", value_parser = zkcells_text::parse_duration, help_heading = HEADING)]
     pause: Option<Duration>,
     /// Run this shell command after each wave, whose cells are in $ZK_CELLS, separated by spaces; if it fails, the change is rolled back
     #[arg(long, value_name = "COMMAND", help_heading = HEADING)]
     check: Option<String>,
     /// How long one check may take [default: 10m]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, help_heading = HEADING)]
+    #[arg(long, value_name = "DURATION", value_parser = zkcells_text::parse_duration, help_heading = HEADING)]
     #[arg(requires = "check")]
     check_timeout: Option<Duration>,
     /// Keep the data of this change out of the journal; it cannot be undone then

@@ -357,7 +357,7 @@ impl<'a> Planner<'a> {
         let above = above.filter(|path| path.components().count() >= self.cell_depth()).collect();
         let above = read_parent_acls(&*conn, above);
         let first = join4(ahead.next(), missing_ancestors(&*conn, may_be_new), acls, above);
-        let (mut read, missing, acls, above) = self.while_pinning(paths, first).await;
+        let (mut read, mut missing, acls, above) = self.while_pinning(paths, first).await;
         self.draft.parent_acls.extend(above);
         let mut acls = acls.into_iter();
         // If `paths` has both a new node and its new parent, the parent must be created first, with its own data. So
@@ -371,7 +371,7 @@ impl<'a> Planner<'a> {
             match found.and_then(|found| edit_of(position, path, found)) {
                 Ok(Some(create @ Edit::Create(_))) if names_parents => creates.push(create),
                 Ok(Some(create @ Edit::Create(_))) => {
-                    self.add(path, with_ancestors(create, parents, &missing, &HashMap::new()));
+                    self.add(path, with_ancestors(create, parents, &mut missing, &HashMap::new()));
                 }
                 edit => self.add(path, edit.map(Vec::from_iter)),
             }
@@ -381,7 +381,7 @@ impl<'a> Planner<'a> {
         let new_parents = new_parents.map(|edit| (edit.path().clone(), edit.clone())).collect();
         for create in creates {
             let path = create.path().clone();
-            self.add(&path, with_ancestors(create, parents, &missing, &new_parents));
+            self.add(&path, with_ancestors(create, parents, &mut missing, &new_parents));
         }
     }
 
@@ -687,26 +687,29 @@ fn found_at(
     }
 }
 
-/// Returns `create` after the creates of its `missing` ancestors. The plan drops those that it already has.
+/// Returns `create` after the creates of its `missing` ancestors. They and `create` then count as present.
 ///
 /// `new_parents` has the creates of those that the same change names.
 fn with_ancestors(
     create: Edit,
     parents: Parents,
-    missing: &BTreeSet<ZkPath>,
+    missing: &mut BTreeSet<ZkPath>,
     new_parents: &HashMap<ZkPath, Edit>,
 ) -> Result<Vec<Edit>, Error> {
     let path = create.path().clone();
     let acl = if let Edit::Create(node) = &create { node.acl.clone() } else { Vec::new() };
     let mut edits = vec![create];
     for ancestor in
-        std::iter::successors(path.parent(), ZkPath::parent).filter(|it| missing.contains(it))
+        std::iter::successors(path.parent(), ZkPath::parent).take_while(|it| missing.contains(it))
     {
         edits.push(match new_parents.get(&ancestor) {
             Some(named) => named.clone(),
             None if parents == Parents::Created => Edit::create_parent(ancestor, &acl)?,
             None => return Err(with_parent_hint(Error::new("", &path, ErrorKind::NoNode), &path)),
         });
+    }
+    for edit in &edits {
+        missing.remove(edit.path());
     }
     edits.reverse();
     Ok(edits)

@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 
+use zkcells::internal::tree::check_new_levels;
 use zkcells::{Cells, Conn, Error, ErrorKind, ZkPath};
 
 pub(crate) use zkcells_change::rollout::cell_name as cell_of;
@@ -59,7 +60,11 @@ pub(crate) async fn nodes_of(
 ) -> Result<Matches, Error> {
     match expand(context, conn, text, last).await? {
         Some(matches) => Ok(matches),
-        None => target::literal(address::path(text)).map(Matches::of),
+        None => {
+            let path = target::literal(address::path(text))?;
+            check_new_levels(conn, &path).await?;
+            Ok(Matches::of(path))
+        }
     }
 }
 

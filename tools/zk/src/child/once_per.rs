@@ -75,7 +75,7 @@ struct LastRun {
 
 impl LastRun {
     fn from_json(data: &[u8]) -> Option<Self> {
-        serde_json::from_slice(data).ok()
+        serde_json::from_str(&zkcells_text::decode(data).ok()?).ok()
     }
 
     fn to_json(&self) -> Vec<u8> {
@@ -144,7 +144,7 @@ fn millis(duration: Duration) -> i64 {
 
 /// Parses the value of `--once-per`.
 pub(crate) fn parse_period(text: &str) -> Result<Duration, String> {
-    let period = humantime::parse_duration(text).map_err(|err| err.to_string())?;
+    let period = zkcells_text::parse_duration(text)?;
     if period < Duration::from_secs(1) { Err("expected at least 1s".into()) } else { Ok(period) }
 }
 

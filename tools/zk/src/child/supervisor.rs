@@ -39,7 +39,7 @@ pub(crate) struct SuperviseArgs {
     /// The pipe from that process
     #[arg(long)]
     feed: PathBuf,
-    #[arg(long, value_parser = humantime::parse_duration)]
+    #[arg(long, value_parser = zkcells_text::parse_duration)]
     kill_after: Duration,
     #[arg(long)]
     leave_daemons: bool,

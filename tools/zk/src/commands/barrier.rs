@@ -50,7 +50,7 @@ Example:
         #[command(flatten)]
         node: BarrierPath,
         /// How long to wait; 0s checks once [default: no limit]
-        #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "DURATION", value_parser = zkcells_text::parse_duration)]
         timeout: Option<Duration>,
     },
 }

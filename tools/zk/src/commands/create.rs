@@ -1,6 +1,7 @@
 //! `zk create`: creates one node in any mode.
 
 use bytes::Bytes;
+use zkcells::internal::tree::check_new_levels;
 use zkcells::{ConnExt as _, CreateOptions, Error, ErrorKind, Mode, ZkPath, tree};
 use zkcells_change::rollout::Edit;
 use zkcells_data::inspect::item::Item;
@@ -52,6 +53,9 @@ pub(super) async fn run(context: &mut Context, args: CreateArgs) -> Result<(), S
     };
     let conn = context.conn.clone();
     let parents = Parents::created_if(parents);
+    if let Some(path) = &only_path {
+        check_new_levels(&*conn, path).await?;
+    }
     let matches = match &only_path {
         Some(path) if ephemeral => return hold(context, path, data, &options, parents).await,
         Some(path) => Matches::of(path.clone()),

@@ -42,7 +42,7 @@ pub(crate) struct ElectArgs {
     #[command(flatten)]
     run: RunArgs,
     /// How long to wait for leadership; 0s tries once [default: no limit]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = zkcells_text::parse_duration)]
     timeout: Option<Duration>,
     /// Text to publish while this process is the leader, such as its address; - is standard input
     #[arg(long, value_name = "TEXT")]

@@ -31,7 +31,7 @@ Example:
   zk elock /zk/nyc/app/maintenance")]
 pub(crate) struct ElockArgs {
     /// How long to wait while another process holds the node [default: 0s]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = zkcells_text::parse_duration)]
     timeout: Option<Duration>,
     /// The node to create, without wildcards; its parent must exist
     path: String,

@@ -35,10 +35,10 @@ pub(crate) struct FindArgs {
     #[arg(long, allow_hyphen_values = true, value_parser = parse_size)]
     size: Vec<(Ordering, i64)>,
     /// The data was last modified more than DURATION ago
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = zkcells_text::parse_duration)]
     older: Option<Duration>,
     /// The data was modified within the last DURATION
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = zkcells_text::parse_duration)]
     newer: Option<Duration>,
     /// The node is ephemeral
     #[arg(long)]
@@ -53,7 +53,7 @@ pub(crate) struct FindArgs {
     #[arg(long, value_name = "REGEX")]
     data: Option<String>,
     /// The node has no children
-    #[arg(long, alias = "no-children")]
+    #[arg(long)]
     leaf: bool,
     /// The node is at least N levels below PATH
     #[arg(long, value_name = "N", default_value_t = 0)]
@@ -122,18 +122,10 @@ fn parse_size(text: &str) -> Result<(Ordering, i64), &'static str> {
         Some(("-", rest)) => (Ordering::Less, rest),
         _ => (Ordering::Equal, text),
     };
-    let units = [(['k', 'K'], 1 << 10), (['m', 'M'], 1 << 20)];
-    let scaled =
-        units.into_iter().find_map(|(unit, bytes)| Some((text.strip_suffix(unit)?, bytes)));
-    let (number, unit) = scaled.unwrap_or((text, 1));
-    let number: u32 = number.parse().map_err(|_| "expected bytes, such as +10k, -1M or 0")?;
-    Ok((order, i64::from(number) * unit))
+    Ok((order, zkcells_text::parse_size(text)?))
 }
 
 fn parse_session(text: &str) -> Result<i64, &'static str> {
-    let id = match text.strip_prefix("0x") {
-        Some(digits) => u64::from_str_radix(digits, 16).map(u64::cast_signed),
-        None => text.parse(),
-    };
-    id.map_err(|_| "expected a session, such as 0x100a2b3c4d50001")
+    let id = zkcells_wire::parse_id(text).or(text.parse().ok());
+    id.ok_or("expected a session, such as 0x100a2b3c4d50001")
 }

@@ -46,7 +46,7 @@ pub(crate) struct LoadArgs {
     window: u16,
     /// How long to send requests
     #[arg(long, value_name = "DURATION", default_value = "10s")]
-    #[arg(value_parser = humantime::parse_duration)]
+    #[arg(value_parser = zkcells_text::parse_duration)]
     duration: Duration,
     /// The percentage of requests that are writes. They go to new nodes load-… under the first path,
     /// which are deleted at the end unless zk is interrupted

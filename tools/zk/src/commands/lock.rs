@@ -93,7 +93,7 @@ pub(crate) struct LockArgs {
     #[command(flatten)]
     run: RunArgs,
     /// How long to wait for the lock; 0s tries once [default: no limit]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = zkcells_text::parse_duration)]
     timeout: Option<Duration>,
     /// Take the read lock of a read-write lock, which several clients can hold at once
     #[arg(long, conflicts_with = "write")]

@@ -45,8 +45,7 @@ pub(crate) struct LogArgs {
 }
 
 fn parse_session(text: &str) -> Result<i64, &'static str> {
-    let id = text.strip_prefix("0x").and_then(|digits| u64::from_str_radix(digits, 16).ok());
-    id.map(u64::cast_signed).ok_or("expected a hexadecimal id, such as 0x100000a2b3c0001")
+    zkcells_wire::parse_id(text).ok_or("expected a hexadecimal id, such as 0x100000a2b3c0001")
 }
 
 /// One line of the output.

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::Command;
 use zkcells::{Error, ErrorKind};
 
+use crate::input::local_name::check_local_name;
 use crate::options;
 
 /// The arguments of `zk man`.
@@ -22,6 +23,7 @@ pub(crate) struct ManArgs {
 pub(crate) fn run(ManArgs { directory }: &ManArgs, command: Command) -> Result<(), Error> {
     let mut command = command.name(options::program()).disable_help_subcommand(true);
     command.build();
+    check_local_name(directory)?;
     std::fs::create_dir_all(directory).and_then(|()| write(&command, directory)).map_err(|err| {
         Error::new("man", directory.display().to_string(), ErrorKind::Io).with_cause(err)
     })

@@ -4,7 +4,9 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 
 use clap::Parser;
+use clap::error::ErrorKind::MissingRequiredArgument;
 use futures::stream::{self, StreamExt as _};
+use zkcells::internal::tree::check_new_levels;
 use zkcells::{Cells, Conn, Error, ErrorKind, MultiOp, Version, ZkPath};
 use zkcells_change::rollout::{Edit, read_with_acl};
 
@@ -27,7 +29,8 @@ const MAX_CONCURRENT_READS: usize = 256;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Each line is one operation. All paths must be in one cell, without wildcards.
-Quoting and # comments work as in a shell.
+Quoting and # comments work as in a shell. Put a value with quotes, backslashes or
+a leading # in single quotes.
   create [-s] [-c] [--ttl DURATION] [--acl ENTRIES] PATH [VALUE | --file FILE]
   set    [--version N] PATH (VALUE | --file FILE)
   rm     [--version N] PATH
@@ -143,6 +146,9 @@ async fn plan_op(
     is_only_write: bool,
     json: JsonArgs,
 ) -> Result<Edit, Error> {
+    if let MultiOp::Create { path, .. } = op {
+        check_new_levels(conn, path).await?;
+    }
     let (edit, version) = match op {
         MultiOp::Create { path, data, options, .. } if is_only_write => {
             return Ok(Edit::create(path.clone(), data.clone(), options.clone()));
@@ -182,11 +188,13 @@ async fn read(file: &Endpoint, max_bytes: usize) -> Result<(Vec<usize>, Vec<Mult
     let text = file.read(max_bytes.saturating_mul(MAX_FILE_FACTOR)).await;
     let text =
         text.map_err(|err| if err.kind() == ErrorKind::TooLarge { too_large() } else { err })?;
-    let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text);
+    let text = zkcells_text::decode(&text).map_err(|err| {
+        Stop::usage(&file.to_string(), format!("{err}, and use --file for binary data"))
+    })?;
     let mut numbers = Vec::new();
     let mut ops = Vec::new();
     let mut size = 0;
-    for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n')) {
+    for (number, line) in zkcells_text::lines(&text) {
         let bad = |why: String| Stop::usage(&format!("line {number}"), why);
         let Some(line) = parse(line).map_err(bad)? else { continue };
         let op = operation(line, max_bytes).await.map_err(|stop| match stop {
@@ -207,14 +215,23 @@ async fn read(file: &Endpoint, max_bytes: usize) -> Result<(Vec<usize>, Vec<Mult
 }
 
 /// Parses a line. Returns `None` if it is blank or a comment.
-fn parse(line: &[u8]) -> Result<Option<ScriptLine>, String> {
-    let line = str::from_utf8(line).map_err(|_| "it is not UTF-8; use --file for binary data")?;
-    let words = shlex::split(line.trim_end_matches('\r'));
+fn parse(line: &str) -> Result<Option<ScriptLine>, String> {
+    let comment = zkcells_text::quoting::check(line)?;
+    let words = shlex::split(line);
     let words = words.ok_or("a quote is not closed; use --file for data with several lines")?;
     if words.is_empty() {
         return Ok(None);
     }
-    ScriptLine::try_parse_from(words).map(Some).map_err(|err| {
+    let parsed = ScriptLine::try_parse_from(&words);
+    let lacks_data = match &parsed {
+        Ok(ScriptLine::Create(node)) => node.data.is_missing(),
+        Ok(_) => false,
+        Err(err) => words.starts_with(&["set".into()]) && err.kind() == MissingRequiredArgument,
+    };
+    if lacks_data && comment.starts_with(|first: char| !first.is_whitespace()) {
+        return Err("#text stands in the place of the value; put it in single quotes, or a blank after the #".into());
+    }
+    parsed.map(Some).map_err(|err| {
         let text = err.to_string();
         let why: Vec<_> = text.lines().map(str::trim).take_while(|line| !line.is_empty()).collect();
         format!("{}; see zk multi --help", why.join(" ").trim_start_matches("error: "))

@@ -25,7 +25,7 @@ Example:
   zk qlock \"$(zk create -s /zk/nyc/app/actions/)\"")]
 pub(crate) struct QlockArgs {
     /// How long to wait; 0s checks once [default: 0s]
-    #[arg(long, alias = "lock-wait-timeout", value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, alias = "lock-wait-timeout", value_name = "DURATION", value_parser = zkcells_text::parse_duration)]
     timeout: Option<Duration>,
     /// An existing node of the queue, without wildcards
     path: String,

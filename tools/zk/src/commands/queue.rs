@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use zkcells::recipes::{Claim, ItemState, Layout, NewItem, Queue, QueueItem};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_data::inspect::item::Item;
+use zkcells_text::Mark;
 
 use crate::change::NewAclArgs;
 use crate::child::guarded::{Ended, JobSpec};
@@ -90,14 +91,14 @@ pub(crate) struct PutArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(..=999))]
     priority: Option<u16>,
     /// Hide the items from workers until this time has passed
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = zkcells_text::parse_duration)]
     delay: Option<Duration>,
     /// Wait for room if the queue would have more items than this
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max_len: Option<u32>,
     /// With --max-len, how long to wait for room; 0s tries once [default: no limit]. Otherwise the
     /// timeout for each operation [default: 10s]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = zkcells_text::parse_duration)]
     timeout: Option<Duration>,
     #[command(flatten)]
     layout: LayoutArgs,
@@ -218,7 +219,7 @@ pub(crate) struct WorkArgs {
 }
 
 fn parse_retry_pause(text: &str) -> Result<Duration, String> {
-    let pause = humantime::parse_duration(text).map_err(|err| err.to_string())?;
+    let pause = zkcells_text::parse_duration(text)?;
     if pause < MIN_RETRY_PAUSE { Err("it must be at least 10ms".into()) } else { Ok(pause) }
 }
 
@@ -356,12 +357,24 @@ async fn put_lines(
     let mut batch = Vec::new();
     for number in 1.. {
         let mut line = Vec::new();
-        let mut limited = (&mut input).take(max_bytes as u64 + 1);
+        // The room beyond the limit is for a mark and a line end.
+        let mut limited = (&mut input).take(max_bytes as u64 + 5);
         let read = limited.read_until(b'\n', &mut line).await;
         if read.map_err(|err| failed(ErrorKind::Io).with_cause(err))? == 0 {
             break;
         }
-        line.pop_if(|last| *last == b'\n');
+        if number == 1 {
+            let (mark, rest) = zkcells_text::split_mark(&line);
+            if mark == Some(Mark::Utf16) {
+                return Err(
+                    failed(ErrorKind::BadData).with_detail("it is UTF-16; save it as UTF-8")
+                );
+            }
+            line = rest.to_vec();
+        }
+        if line.pop_if(|last| *last == b'\n').is_some() {
+            line.pop_if(|last| *last == b'\r');
+        }
         if line.len() > max_bytes {
             let why = format!("line {number} has more than {max_bytes} bytes");
             return Err(failed(ErrorKind::TooLarge).with_detail(why));

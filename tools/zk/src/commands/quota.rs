@@ -84,29 +84,28 @@ Example:
 #[group(required = true, multiple = true)]
 pub(crate) struct LimitArgs {
     /// The hard limit on the node count: a number, or none
-    #[arg(long, value_name = "N", value_parser = |text: &str| parse_limit(text, &[]))]
+    #[arg(long, value_name = "N", value_parser = parse_count)]
     nodes: Option<i64>,
-    /// The hard limit on the data size: bytes, with K, M or G for powers of 1024, or none
-    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_limit(text, UNITS))]
+    /// The hard limit on the data size: a size such as 50M, or none
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
     bytes: Option<i64>,
     /// The node count above which servers log a warning
-    #[arg(long, value_name = "N", value_parser = |text: &str| parse_limit(text, &[]))]
+    #[arg(long, value_name = "N", value_parser = parse_count)]
     warn_nodes: Option<i64>,
     /// The data size above which servers log a warning
-    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_limit(text, UNITS))]
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
     warn_bytes: Option<i64>,
 }
 
-const UNITS: &[(char, i64)] = &[('K', 1 << 10), ('M', 1 << 20), ('G', 1 << 30)];
+fn parse_bytes(text: &str) -> Result<i64, &'static str> {
+    if text.eq_ignore_ascii_case("none") { Ok(NO_LIMIT) } else { zkcells_text::parse_size(text) }
+}
 
-fn parse_limit(text: &str, units: &[(char, i64)]) -> Result<i64, &'static str> {
-    let text = text.to_ascii_uppercase();
-    let scaled = units.iter().find_map(|(unit, size)| Some((text.strip_suffix(*unit)?, *size)));
-    let (digits, size) = scaled.unwrap_or((&text, 1));
+fn parse_count(text: &str) -> Result<i64, &'static str> {
     // ZooKeeper 3.6 reads counts as 32 bits.
-    match digits.parse::<i32>() {
-        Ok(number @ 0..) => Ok(i64::from(number) * size),
-        _ if text == "NONE" => Ok(NO_LIMIT),
+    match text.parse::<i32>() {
+        Ok(number @ 0..) => Ok(number.into()),
+        _ if text.eq_ignore_ascii_case("none") => Ok(NO_LIMIT),
         _ => Err("expected a number from 0 to 2147483647, or none"),
     }
 }

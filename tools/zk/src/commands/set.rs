@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use zkcells::Version;
 use zkcells::tree::Entry;
-use zkcells_change::fields::{self, FieldEdit, FieldName, MissingFields};
+use zkcells_change::fields::{self, FieldEdit, FieldName, MAX_PATCHED_FIELDS, MissingFields};
 
 use crate::change::data::{self, IfMissing, PutRules};
 use crate::change::targets::{self, LastName};
@@ -25,7 +25,7 @@ Examples:
 #[command(mut_arg("acl", |arg| arg.requires("create")))]
 pub(crate) struct SetArgs {
     /// Create the node and its parents if they are missing
-    #[arg(short, long, short_alias = 'p', conflicts_with = "version")]
+    #[arg(short, long, conflicts_with = "version")]
     create: bool,
     /// Write only if the node has this version
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
@@ -94,6 +94,12 @@ pub(super) async fn run(context: &mut Context, args: SetArgs) -> Result<(), Stop
 }
 
 pub(super) async fn patch(context: &mut Context, mut args: PatchArgs) -> Result<(), Stop> {
+    if args.fields.len() + args.remove.len() > MAX_PATCHED_FIELDS {
+        return Err(Stop::usage(
+            "",
+            format!("one patch changes at most {MAX_PATCHED_FIELDS} fields; use zk set"),
+        ));
+    }
     // Later elements go first, so that each index refers to the array before the removals.
     args.remove.sort_by_cached_key(|name| {
         let indices: Vec<usize> =

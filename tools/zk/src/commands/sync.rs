@@ -28,6 +28,7 @@ use crate::change::trees::TreeCopy;
 use crate::change::{JsonArgs, NewAclArgs, PlanArgs, Planner, deleted};
 use crate::context::Context;
 use crate::exit::Stop;
+use crate::input::local_name::check_local_name;
 use crate::input::location::{
     Check, FilterArgs, Location, file_name, not_a_node, place_of, places_of, resolve_local,
 };
@@ -305,6 +306,7 @@ pub(super) async fn restore(context: &mut Context, args: RestoreArgs) -> Result<
     }
     let aspects = args.flags.filter.apply(&mut source)?;
     if let Some(data_dir) = args.data_dir {
+        check_local_name(&data_dir)?;
         args.flags.guards.check_consistency(&source, &SyncOptions::default())?;
         require_matches(&source, &source.scope().roots, &args.flags.filter.exclude).await?;
         let target = match &args.target {
@@ -713,8 +715,7 @@ fn is_cell_or_above(path: &ZkPath) -> bool {
 }
 
 fn parse_zxid(text: &str) -> Result<i64, &'static str> {
-    let zxid = text.strip_prefix("0x").and_then(|digits| i64::from_str_radix(digits, 16).ok());
-    zxid.ok_or("expected a zxid from the list, such as 0x100000a2b")
+    zkcells_wire::parse_id(text).ok_or("expected a zxid from the list, such as 0x100000a2b")
 }
 
 /// Parses a glob, in which `*` stays within a name and `**` stands for any number of levels.

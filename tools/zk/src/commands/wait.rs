@@ -39,7 +39,7 @@ pub(crate) struct WaitArgs {
     #[arg(long, group = "state")]
     children: bool,
     /// How long to wait; 0s checks once [default: no limit]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = zkcells_text::parse_duration)]
     timeout: Option<Duration>,
     /// A node, without wildcards
     #[arg(value_name = "PATH")]

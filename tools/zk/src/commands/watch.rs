@@ -84,10 +84,10 @@ pub(crate) struct WatchArgs {
     command: Vec<OsString>,
 }
 
-fn parse_debounce(text: &str) -> Result<Duration, &'static str> {
+fn parse_debounce(text: &str) -> Result<Duration, String> {
     let debounce =
-        humantime::parse_duration(text).ok().filter(|it| it.as_secs() <= MAX_DEBOUNCE_SECS);
-    debounce.ok_or("expected a duration of at most 1d, such as 5s")
+        Some(zkcells_text::parse_duration(text)?).filter(|it| it.as_secs() <= MAX_DEBOUNCE_SECS);
+    debounce.ok_or("expected a duration of at most 1d, such as 5s".into())
 }
 
 pub(super) async fn run(context: &mut Context, args: WatchArgs) -> Result<(), Stop> {

@@ -23,6 +23,7 @@ use crate::change::{JsonArgs, NewAclArgs, PlanArgs, Planner};
 use crate::context::Context;
 use crate::exit::{FAILED, Stop};
 use crate::input::args::AlwaysRecursive;
+use crate::input::directory::is_special;
 use crate::input::location::Location;
 use crate::input::new_file::{NewFile, file_error};
 use crate::input::{address, target};
@@ -33,6 +34,8 @@ const OPEN_MODE: u32 = 0o644;
 const PROTECTED_MODE: u32 = 0o600;
 /// The comment that marks the file of a protected node. Mode 600 is not enough: other tools set it on any file.
 const PROTECTED_COMMENT: &str = "zkcells: protected node";
+/// The most levels of a name that `zk zip` has not written.
+const MAX_FOREIGN_LEVELS: usize = 1000;
 
 /// The arguments of `zk zip`.
 #[derive(Debug, clap::Args)]
@@ -179,7 +182,7 @@ pub(super) async fn unzip(context: &mut Context, args: UnzipArgs) -> Result<(), 
     let mut puts = Puts::new(planner, PutRules::new(JsonArgs { allow_invalid_json: true }));
     let mut parents_first: Vec<_> = (0..archive.len()).collect();
     parents_first.sort_by_cached_key(|index| {
-        Some(archive.name_for_index(*index)?.ok()?.trim_start_matches('/').to_owned())
+        Some(node_name(&archive.name_for_index(*index)?.ok()?).ok()??.to_owned())
     });
     for index in parents_first {
         let Some((path, data)) =
@@ -200,6 +203,29 @@ pub(super) async fn unzip(context: &mut Context, args: UnzipArgs) -> Result<(), 
     puts.write(context).await
 }
 
+/// Returns the relative path of the node for the file `name`, or `None` for the metadata of macOS.
+///
+/// `zk zip` and Vitess start each name with a slash, so any other name is from a general archiver.
+fn node_name(name: &str) -> Result<Option<&str>, &'static str> {
+    if name.starts_with('/') {
+        return Ok(Some(name.trim_start_matches('/')));
+    }
+    let name = name.trim_start_matches("./");
+    let first = name.split('/').next().unwrap_or_default();
+    if name.contains('\\') {
+        Err("has a backslash, which Windows uses between names; make the archive with slashes")
+    } else if first.len() == 2 && first.ends_with(':') {
+        Err("starts with a drive; make the archive with relative names")
+    } else if name.split('/').any(is_special) {
+        Err("belongs to a directory copy; extract the archive, and use zk cp -r")
+    } else if name.split('/').count() > MAX_FOREIGN_LEVELS {
+        Err("has more than 1000 levels; use a shorter name")
+    } else {
+        let is_metadata = first == "__MACOSX" || name.rsplit('/').next() == Some(".DS_Store");
+        Ok((!is_metadata).then_some(name))
+    }
+}
+
 /// Returns the path and the data of a file in `archive`, or `None` for a directory.
 fn read_entry(
     archive: &mut ZipArchive<BufReader<File>>,
@@ -213,7 +239,12 @@ fn read_entry(
     }
     // Old versions of Go wrote UTF-8 without setting the UTF-8 flag.
     let name = std::str::from_utf8(file.name_raw()).map_err(io::Error::other)?;
-    let path = top.join(name.trim_start_matches('/')).map_err(io::Error::other)?;
+    let unusable = |why: &str| io::Error::other(format!("its file {name:?} {why}"));
+    if file.is_symlink() {
+        return Err(unusable("is a symbolic link; replace it with a copy"));
+    }
+    let Some(relative) = node_name(name).map_err(unusable)? else { return Ok(None) };
+    let path = top.join(relative).map_err(io::Error::other)?;
     let mut data = Vec::new();
     if file.take(max_bytes as u64 + 1).read_to_end(&mut data)? > max_bytes {
         return Err(io::Error::other(format!(

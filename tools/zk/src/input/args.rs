@@ -49,7 +49,7 @@ pub(crate) struct RunArgs {
     /// claim is lost, it is killed sooner
     #[arg(
         long, value_name = "DURATION", default_value = "10s",
-        value_parser = humantime::parse_duration
+        value_parser = zkcells_text::parse_duration
     )]
     pub(crate) kill_after: Duration,
     /// Wait only for the command, and leave its remaining processes running

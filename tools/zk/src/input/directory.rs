@@ -10,7 +10,7 @@
 //! The *top* is the directory or file that the user has named. If it is a part of a larger tree, the directories above
 //! it are its *outer* directories, and their `zknode.acls` applies unless the top has its own.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
@@ -32,6 +32,8 @@ use crate::sys::directory::{FoldedNames, OpenDirectory, is_in_the_way, is_plain_
 const DATA_FILE: &str = "zknode.data";
 /// The file with lines of the form `PATH ENTRIES`. Each states the ACL of a subtree.
 const ACL_FILE: &str = "zknode.acls";
+/// The size limit of that file: ten million lines, more than a server has nodes.
+const MAX_ACL_FILE_BYTES: u64 = 1 << 30;
 /// The directory with a tree for each cell, whose files replace the common ones.
 const CELLS_DIRECTORY: &str = "zknode.cells";
 /// The link to the current files of a mounted ConfigMap or Secret. The visible names are links through it.
@@ -42,8 +44,16 @@ const MAX_LINKS: usize = 64;
 /// Each node and the file with its data, in the order of `walk`.
 type Listing = Vec<(ZkPath, Option<PathBuf>)>;
 
+/// The ACLs of subtrees, by their tops.
+type StatedAcls = HashMap<ZkPath, Vec<Acl>>;
+
 pub(crate) fn is_git(name: &str) -> bool {
     name.eq_ignore_ascii_case(".git")
+}
+
+/// Whether a file of this name is no node, but describes the tree.
+pub(crate) fn is_special(name: &str) -> bool {
+    [DATA_FILE, ACL_FILE, CELLS_DIRECTORY].iter().any(|special| name.eq_ignore_ascii_case(special))
 }
 
 /// A directory or a single file as a [`Source`]. It is listed once, and files are read when they are needed.
@@ -53,8 +63,7 @@ pub(crate) struct Directory {
     nodes: Listing,
     /// The nodes of the cells that have their own directory.
     cells: std::sync::Arc<BTreeMap<String, Listing>>,
-    /// The stated ACLs of subtrees, the deepest first.
-    acls: Vec<(ZkPath, Vec<Acl>)>,
+    acls: StatedAcls,
     /// The nodes whose files cannot be used. They only matter if they are not excluded.
     problems: Vec<(ZkPath, Error)>,
     max_bytes: usize,
@@ -126,7 +135,8 @@ pub(crate) fn stated_acl(file: &Path, max_bytes: usize) -> Result<Option<Vec<Acl
     if file.canonicalize().is_err() {
         return Ok(None);
     }
-    Ok(Directory::open(file, max_bytes)?.acls.into_iter().next().map(|(_, acl)| acl))
+    let mut directory = Directory::open(file, max_bytes)?;
+    Ok(directory.acls.remove(&directory.scope.top()))
 }
 
 /// Whether the tree of the ACL file `file` has the path `names`, in common or in one cell.
@@ -191,7 +201,7 @@ impl Directory {
             scope,
             nodes: Vec::new(),
             cells: Default::default(),
-            acls: Vec::new(),
+            acls: HashMap::new(),
             problems: Vec::new(),
             max_bytes,
         };
@@ -263,11 +273,14 @@ impl Directory {
         root: &ZkPath,
         file: &Path,
         prefix: Option<&[String]>,
-    ) -> Result<Vec<(ZkPath, Vec<Acl>)>, Error> {
-        let text =
-            io::read_to_string(self.open_file(file)?).map_err(|err| file_error(file, err))?;
+    ) -> Result<StatedAcls, Error> {
+        let bytes = read_acl_file(&open_regular(file)?).map_err(|err| file_error(file, err))?;
+        let text = zkcells_text::decode(&bytes).map_err(|err| file_error(file, err.into()))?;
+        let nodes = self.nodes.iter().chain(self.cells.values().flatten());
+        let nodes: HashSet<&ZkPath> = nodes.map(|(node, _)| node).collect();
         let mut acls = Vec::new();
-        for (number, line) in (1..).zip(text.lines().map(str::trim)) {
+        for (number, line) in zkcells_text::lines(&text) {
+            let line = line.trim();
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
@@ -278,13 +291,12 @@ impl Directory {
             let outer = prefix.unwrap_or_default();
             let inner = names.iter().skip(outer.len());
             let path = inner.fold(root.clone(), |path, name| path.child(name));
-            let mut nodes = self.nodes.iter().chain(self.cells.values().flatten());
             let is_for_other_subtree = names.iter().zip(outer).any(|(name, outer)| name != outer);
             if is_for_other_subtree {
                 continue;
             }
             // The top is not among the nodes if it is a FIFO or a device.
-            if path == *root || nodes.any(|(node, _)| *node == path) {
+            if path == *root || nodes.contains(&path) {
                 acls.push((names.len(), (path, parse_acl(entries).map_err(failed)?)));
             } else if prefix.is_none() || !exists_in_tree_of(file, &names) {
                 return Err(failed(format!(
@@ -293,13 +305,10 @@ impl Directory {
                 )));
             }
         }
-        // The deepest path comes first. The sort is stable, so of two lines for one path, the later one comes first.
+        // Lines for ancestors of the top were all mapped to `root`, where the deepest one wins. The sort is stable, so
+        // of two lines for one path, the later one wins.
         acls.sort_by_key(|(depth, _)| *depth);
-        let mut acls: Vec<_> = acls.into_iter().rev().map(|(_, stated)| stated).collect();
-        // Lines for ancestors of the top were all mapped to `root`. Only the one that applies is kept, because
-        // `check_link` compares these lists.
-        acls.dedup_by(|one, other| one.0 == other.0);
-        Ok(acls)
+        Ok(acls.into_iter().map(|(_, stated)| stated).collect())
     }
 
     /// Fails if a directory is named for a cell that the configuration lacks.
@@ -382,16 +391,9 @@ impl Directory {
 
     /// Opens `name`, if it is a regular file that fits into a node.
     fn open_file(&self, name: &Path) -> Result<File, Error> {
-        let failed = |err| file_error(name, err);
-        let metadata = name.symlink_metadata().map_err(failed)?;
-        if metadata.is_symlink() {
-            return Err(unusable(name, "symbolic links are not followed; replace it with a copy"));
-        }
-        if !metadata.is_file() {
-            return Err(unusable(name, "it is not a regular file; move it elsewhere"));
-        }
-        self.check_size(name, metadata.len())?;
-        open_plain(name).map_err(failed)
+        let file = open_regular(name)?;
+        self.check_size(name, file.metadata().map_err(|err| file_error(name, err))?.len())?;
+        Ok(file)
     }
 
     fn check_size(&self, name: &Path, size: u64) -> Result<(), Error> {
@@ -413,6 +415,22 @@ impl Directory {
         self.check_size(name, size as u64)?;
         Ok(Entry::new(path.clone(), Bytes::from(data), Stat::default()))
     }
+}
+
+fn open_regular(name: &Path) -> Result<File, Error> {
+    let failed = |err| file_error(name, err);
+    let metadata = name.symlink_metadata().map_err(failed)?;
+    if metadata.is_symlink() {
+        return Err(unusable(name, "symbolic links are not followed; replace it with a copy"));
+    }
+    if !metadata.is_file() {
+        return Err(unusable(name, "it is not a regular file; move it elsewhere"));
+    }
+    open_plain(name).map_err(failed)
+}
+
+fn read_acl_file(file: &File) -> io::Result<Vec<u8>> {
+    zkcells_text::read_at_most(file, MAX_ACL_FILE_BYTES)
 }
 
 /// Returns the directory with the files of `top`, if that is a volume of Kubernetes. No other link is followed.
@@ -451,10 +469,10 @@ impl Source for Directory {
         }
         let nodes = self.nodes.iter().filter(move |(path, _)| is_wanted(path));
         let read = move |(path, file): &(ZkPath, Option<PathBuf>)| {
-            let stated = self.acls.iter().find(|(top, _)| reads_acls && path.is_in(top));
-            Ok(self
-                .read(path, file.as_deref())?
-                .with_acl(stated.map(|(_, acl)| acl.clone()).unwrap_or_default()))
+            let top = (reads_acls && self.has_acls()).then(|| path.clone());
+            let stated =
+                std::iter::successors(top, ZkPath::parent).find_map(|top| self.acls.get(&top));
+            Ok(self.read(path, file.as_deref())?.with_acl(stated.cloned().unwrap_or_default()))
         };
         stream::iter(nodes.map(read)).boxed()
     }
@@ -510,11 +528,7 @@ impl DirectoryWriter {
         let mut file = self.top.clone();
         // Names that came from a server were not validated.
         for name in ZkPath::new(path.as_str())?.components().skip(self.root.components().count()) {
-            let is_named = |reserved: &str| name.eq_ignore_ascii_case(reserved);
-            if is_git(name)
-                || [DATA_FILE, ACL_FILE, CELLS_DIRECTORY].into_iter().any(is_named)
-                || !is_plain_name(name)
-            {
+            if is_git(name) || is_special(name) || !is_plain_name(name) {
                 let err = Error::new("", path, ErrorKind::BadArguments);
                 return Err(err.with_detail("this name is reserved in directories; use zk backup"));
             }
@@ -564,17 +578,12 @@ impl DirectoryWriter {
         let is_needed = self.stated.last().map_or(is_protected, |(_, acl)| *acl != entry.acl);
         let names: Vec<_> = entry.path.components().skip(self.root.components().count()).collect();
         let below = if names.is_empty() { ".".into() } else { names.join("/") };
-        let known = self.known_acls.get_or_insert_with(|| {
-            let text = open_plain(&self.top.join(ACL_FILE))
-                .and_then(io::read_to_string)
-                .unwrap_or_default();
-            self.lacks_line_end = !text.is_empty() && !text.ends_with('\n');
-            let lines = text.lines().filter_map(|line| split_acl_line(line.trim()));
-            lines.map(|(path, entries)| (path, entries.to_owned())).collect()
-        });
+        if self.known_acls.is_none() && self.can_state_acls() {
+            self.read_known_acls()?;
+        }
         let entries: Vec<_> = entry.acl.iter().map(Acl::notation).collect();
         let entries = entries.join(",");
-        let old = known.get(&below);
+        let old = self.known_acls.as_ref().and_then(|known| known.get(&below));
         // An older line must not make a protected node more open than it is.
         let is_stale = is_protected && old.is_some_and(|old| *old != entries);
         let Some((_, top)) = self.open.first().filter(|_| is_needed || is_stale) else {
@@ -594,6 +603,17 @@ impl DirectoryWriter {
         file.seek(SeekFrom::End(0))?;
         let separator = if std::mem::take(&mut self.lacks_line_end) { "\n" } else { "" };
         writeln!(file, "{separator}{below} {entries}")
+    }
+
+    fn read_known_acls(&mut self) -> io::Result<()> {
+        // If it is not a regular file, the first line that is added fails.
+        let file = open_regular(&self.top.join(ACL_FILE)).ok();
+        let bytes = file.as_ref().map(read_acl_file).transpose()?.unwrap_or_default();
+        let (_, text) = zkcells_text::editable(&bytes).map_err(io::Error::other)?;
+        self.lacks_line_end = !text.is_empty() && !text.ends_with('\n');
+        let lines = zkcells_text::lines(&text).filter_map(|(_, line)| split_acl_line(line.trim()));
+        self.known_acls = Some(lines.map(|(path, entries)| (path, entries.to_owned())).collect());
+        Ok(())
     }
 
     /// Gives the directory of the parent of the ephemeral node `path` a data file, because Git drops empty directories.

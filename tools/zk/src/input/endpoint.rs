@@ -10,6 +10,7 @@ use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use zkcells::{Error, ErrorKind, ZkPath};
 
+use super::local_name::check_local_name;
 use super::new_file::file_error;
 use super::{address, target};
 use crate::sys::directory::is_plain_name;
@@ -33,10 +34,18 @@ impl Endpoint {
         Ok(match text {
             "-" => Endpoint::Stream,
             text if is_node(text) => Endpoint::Node(target::literal(text)?),
+            text if text.starts_with('/')
+                && text.trim_start_matches('/').to_lowercase().starts_with("zk/") =>
+            {
+                let why = "nodes start with /zk/; write that, or file: before a local file";
+                return Err(Error::new("", text, ErrorKind::BadArguments).with_detail(why));
+            }
             // With --server, a name with a leading slash is a node.
             text => {
                 let name = text.strip_prefix("file:").or(text.strip_prefix("dir:"));
-                Endpoint::File(name.unwrap_or(text).into())
+                let name = PathBuf::from(name.unwrap_or(text));
+                check_local_name(&name)?;
+                Endpoint::File(name)
             }
         })
     }

@@ -38,10 +38,10 @@ impl ProbeArgs {
     }
 }
 
-fn parse_probe_timeout(text: &str) -> Result<Duration, &'static str> {
+fn parse_probe_timeout(text: &str) -> Result<Duration, String> {
     let allowed = Duration::from_millis(1)..=Duration::from_secs(600);
-    let timeout = humantime::parse_duration(text).ok().filter(|it| allowed.contains(it));
-    timeout.ok_or("expected a duration from 1ms to 10m, such as 5s")
+    let timeout = Some(zkcells_text::parse_duration(text)?).filter(|it| allowed.contains(it));
+    timeout.ok_or("expected a duration from 1ms to 10m, such as 5s".into())
 }
 
 /// Parses the name of a check.

@@ -6,6 +6,7 @@ pub(crate) mod args;
 pub(crate) mod directory;
 pub(crate) mod endpoint;
 pub(crate) mod ensembles;
+pub(crate) mod local_name;
 pub(crate) mod location;
 pub(crate) mod new_file;
 pub(crate) mod new_node;

@@ -11,6 +11,7 @@ use zkcells_os::files;
 use zkcells_os::files::STDOUT;
 
 use super::address;
+use super::local_name::check_local_name;
 use crate::term::output::print_message;
 
 /// Who may read a file.
@@ -37,6 +38,7 @@ impl NewFile {
     pub(crate) fn create(name: &Path) -> Result<Self, Error> {
         let name = name.to_str().and_then(|it| it.strip_prefix("file:")).map_or(name, Path::new);
         if name != Path::new("-") && name != Path::new(STDOUT) {
+            check_local_name(name)?;
             return NewFile::at(name).map_err(|err| file_error(name, err));
         }
         let file = files::stdout().map_err(|err| file_error(name, err))?;

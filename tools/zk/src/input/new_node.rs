@@ -21,7 +21,7 @@ pub(crate) struct NewNode {
     #[arg(short, long, conflicts_with_all = ["sequential", "ttl"])]
     container: bool,
     /// Create a TTL node, which expires if it has no children and is not modified for this long
-    #[arg(short, long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(short, long, value_name = "DURATION", value_parser = zkcells_text::parse_duration)]
     ttl: Option<Duration>,
     /// The ACL, as in `zk acl set` [default: the cell's "acl", or else the ACL of a protected parent]
     #[arg(long, value_name = "ENTRIES")]
@@ -47,6 +47,10 @@ pub(crate) struct Data {
 }
 
 impl Data {
+    pub(crate) fn is_missing(&self) -> bool {
+        self.value.is_none() && self.file.is_none()
+    }
+
     /// Returns the value, or the content of the file up to `max_bytes` bytes.
     pub(crate) async fn read(self, max_bytes: usize) -> Result<Bytes, Error> {
         match self.file {

@@ -36,7 +36,7 @@ impl OfflineArgs {
         let Some(name) = &self.offline else { return Ok(None) };
         let config = if name.is_dir() {
             ServerConfig::of_directory(name)
-        } else if name.extension().is_some_and(|it| it == "cfg" || it == "properties") {
+        } else if ServerConfig::is_in(name) {
             let config = ServerConfig::read(name)?;
             self.offline = Some(config.data_dir.clone());
             Some(config)
@@ -48,22 +48,22 @@ impl OfflineArgs {
     }
 }
 
-fn parse_point(text: &str) -> Result<Point, &'static str> {
-    let zxid = match text.strip_prefix("0x") {
-        Some(digits) => i64::from_str_radix(digits, 16).ok(),
-        None => text.parse().ok(),
-    };
-    let time = || {
-        let local = || text.parse::<jiff::civil::DateTime>()?.to_zoned(TimeZone::system());
-        text.parse().or_else(|_| local().map(|time| time.timestamp())).ok()
-    };
-    let ago = || {
-        let span = humantime::parse_duration(text.trim_end_matches(" ago")).ok()?;
-        jiff::Timestamp::now().checked_sub(span).ok()
-    };
-    (zxid.filter(|zxid| *zxid >= 0).map(Point::Zxid))
-        .or_else(|| time().or_else(ago).map(|time| Point::Time(time.into())))
-        .ok_or("expected a zxid such as 0x10000002a, or a time such as 10m, '2026-03-01 14:30:00' or 2026-03-01T13:30:00Z")
+fn parse_point(text: &str) -> Result<Point, String> {
+    if let Some(zxid) = zkcells_wire::parse_id(text).or(text.parse().ok()).filter(|zxid| *zxid >= 0)
+    {
+        return Ok(Point::Zxid(zxid));
+    }
+    let local = || text.parse::<jiff::civil::DateTime>()?.to_zoned(TimeZone::system());
+    let time = text.parse().or_else(|_| local().map(|time| time.timestamp()));
+    let time = time.or_else(|_| {
+        let span = zkcells_text::parse_duration(text.trim_end_matches(" ago"))?;
+        jiff::Timestamp::now().checked_sub(span).map_err(|err| err.to_string())
+    });
+    time.map(|time| Point::Time(time.into())).map_err(|why| {
+        format!(
+            "expected a zxid such as 0x10000002a, or a time such as 10m, '2026-03-01 14:30:00' or 2026-03-01T13:30:00Z ({why})"
+        )
+    })
 }
 
 /// Reads the tree `name`, and prints the damage that did not affect it.

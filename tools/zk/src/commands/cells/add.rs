@@ -17,6 +17,7 @@ use crate::change::NewAclArgs;
 use crate::change::new_nodes::DefaultAclConn;
 use crate::context::Context;
 use crate::exit::Stop;
+use crate::input::local_name::check_local_name;
 use crate::input::new_file::file_error;
 use crate::input::target;
 use crate::term::names::{display_name, shell_quoted};
@@ -103,6 +104,7 @@ pub(super) async fn run(
         );
         return Err(Error::new("", name.as_str(), ErrorKind::NoCellRoot).with_detail(why).into());
     }
+    check_local_name(&file)?;
     if let Some(directory) = file.parent() {
         fs::create_dir_all(directory).map_err(|err| file_error(directory, err))?;
     }
@@ -204,7 +206,8 @@ pub(super) fn while_locked(
 
 /// Writes `line` before the closing brace of `file`. The other entries keep their layout, and the file its owner.
 fn append(file: &Path, line: &str) -> io::Result<()> {
-    let old = if file.exists() { fs::read_to_string(file)? } else { String::new() };
+    let bytes = if file.exists() { CellsBuilder::read_file(file)? } else { Vec::new() };
+    let (mark, old) = zkcells_text::editable(&bytes).map_err(io::Error::other)?;
     if old.trim().is_empty() {
         return fs::write(file, format!("{{\n  {line}\n}}\n"));
     }
@@ -212,9 +215,9 @@ fn append(file: &Path, line: &str) -> io::Result<()> {
     let comma = if kept.ends_with('{') { "" } else { "," };
     let mut open = File::options().write(true).open(file)?;
     let mut end_with = |end: &str| {
-        open.seek(SeekFrom::Start(kept.len() as u64))?;
+        open.seek(SeekFrom::Start((mark.len() + kept.len()) as u64))?;
         open.write_all(end.as_bytes())?;
-        open.set_len((kept.len() + end.len()) as u64)
+        open.set_len((mark.len() + kept.len() + end.len()) as u64)
     };
     let written = end_with(&format!("{comma}\n  {line}\n}}\n"));
     if written.is_err() {

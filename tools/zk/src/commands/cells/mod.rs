@@ -86,7 +86,6 @@ enum CellsCommand {
     /// Inspect an ensemble, and add it to your configuration file
     Add(add::AddArgs),
     /// Remove a cell from your configuration file
-    #[command(alias = "remove")]
     Rm(rm::RmArgs),
 }
 

@@ -1,9 +1,9 @@
 //! `zk cells rm`: removes a cell from the configuration file.
 
 use std::fs::File;
+use std::io;
 use std::io::Write as _;
 use std::path::Path;
-use std::{fs, io};
 
 use serde_json::{Deserializer, Value};
 use zkcells::{CellsBuilder, Error, ErrorKind};
@@ -48,7 +48,9 @@ pub(super) fn run(
 /// Removes the cell `name` and its read server. The other entries keep their layout, and `file` its owner.
 fn remove(file: &Path, name: &str) -> Result<(), Error> {
     let unusable = |err: io::Error| file_error(file, err);
-    let old = fs::read_to_string(file).map_err(unusable)?;
+    let bytes = CellsBuilder::read_file(file).map_err(unusable)?;
+    let (mark, old) =
+        zkcells_text::editable(&bytes).map_err(|why| unusable(io::Error::other(why)))?;
     let new =
         without(&old, name).ok_or_else(|| unusable(io::Error::other("it is not a JSON object")))?;
     if new == old {
@@ -56,11 +58,11 @@ fn remove(file: &Path, name: &str) -> Result<(), Error> {
         return Err(Error::from(ErrorKind::UnknownCell).with_detail(why));
     }
     // The spaces keep the file valid until it is shortened.
-    let mut padded = new.clone().into_bytes();
-    padded.resize(old.len(), b' ');
+    let mut padded = [mark, new.as_bytes()].concat();
+    padded.resize(bytes.len(), b' ');
     let mut open = File::options().write(true).open(file).map_err(unusable)?;
     open.write_all(&padded).map_err(unusable)?;
-    open.set_len(new.len() as u64).map_err(unusable)
+    open.set_len((mark.len() + new.len()) as u64).map_err(unusable)
 }
 
 /// Returns the JSON object `text` without the keys of the cell `name`, or `None` if it is malformed.

@@ -11,7 +11,7 @@ use zkcells::internal::if_exists;
 use zkcells::tree::{Entry, ScanOptions, scan};
 use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, Node, ZkPath};
 use zkcells_change::drift::{Comparison, Extent};
-use zkcells_change::fields::{self, FieldValues};
+use zkcells_change::fields::FieldValues;
 use zkcells_change::plans::{Secrets, one_line, one_line_of};
 use zkcells_data::inspect::item::Item;
 use zkcells_data::sources::Source as _;
@@ -207,7 +207,7 @@ pub(super) async fn run(context: &mut Context, args: &DiffArgs) -> Result<(), St
     for (node, secrets) in nodes.iter().zip(rules) {
         let below = node.below;
         let missing = &node.missing;
-        let fields = node.fields(fields::fields_or_data, &args.ignore, secrets);
+        let fields = node.unpacked_fields(&args.ignore, secrets)?;
         let has_drifted = !missing.is_empty() || fields.iter().any(FieldValues::is_drift);
         if has_drifted {
             drifted += 1;

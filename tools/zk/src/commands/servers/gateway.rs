@@ -75,14 +75,15 @@ pub(crate) struct GatewayArgs {
     dns_zone: Vec<(String, String)>,
     /// How long HTTP and read-only clients are served from the cache while a cell is unreachable
     #[arg(long, help_heading = CACHE_HEADING, value_name = "DURATION", default_value = "10m")]
-    #[arg(value_parser = humantime::parse_duration)]
+    #[arg(value_parser = zkcells_text::parse_duration)]
     max_stale: Duration,
     /// The maximum time until a changed ACL applies to cached reads, while the cell is reachable
     #[arg(long, help_heading = CACHE_HEADING, value_name = "DURATION", default_value = "5s")]
-    #[arg(value_parser = humantime::parse_duration)]
+    #[arg(value_parser = zkcells_text::parse_duration)]
     acl_bound: Duration,
     /// The maximum size of the cache, for all cells together
-    #[arg(long, help_heading = CACHE_HEADING, value_name = "BYTES", default_value_t = 64 << 20)]
+    #[arg(long, help_heading = CACHE_HEADING, value_name = "SIZE", default_value = "64M")]
+    #[arg(value_parser = zkcells_text::parse_size::<u64>)]
     cache_bytes: u64,
     #[command(flatten)]
     protocol: ProtocolArgs,

@@ -58,13 +58,14 @@ struct ProtocolArgs {
     address: IpAddr,
     /// ZooKeeper's tickTime: by default, session timeouts are between 2 and 20 ticks
     #[arg(long, value_name = "DURATION", default_value = "2s")]
-    #[arg(value_parser = humantime::parse_duration)]
+    #[arg(value_parser = zkcells_text::parse_duration)]
     tick: Duration,
     /// The ZooKeeper version to report; a test server also imitates it
     #[arg(long, value_name = "VERSION", default_value = "3.9.5", value_parser = parse_version)]
     version_as: [u32; 3],
     /// The maximum size of a request, like jute.maxbuffer [default: 1048575]
-    #[arg(long, help_heading = LIMITS_HEADING, value_name = "BYTES")]
+    #[arg(long, help_heading = LIMITS_HEADING, value_name = "SIZE")]
+    #[arg(value_parser = zkcells_text::parse_size::<usize>)]
     max_frame: Option<usize>,
     /// The maximum number of client connections
     #[arg(long, help_heading = LIMITS_HEADING, value_name = "N", default_value_t = 100_000)]
@@ -74,7 +75,8 @@ struct ProtocolArgs {
     #[arg(long, help_heading = LIMITS_HEADING, value_name = "N")]
     max_per_address: Option<usize>,
     /// The maximum size of unread replies per client; above it, the client's requests wait
-    #[arg(long, help_heading = LIMITS_HEADING, value_name = "BYTES", default_value_t = 1 << 20)]
+    #[arg(long, help_heading = LIMITS_HEADING, value_name = "SIZE", default_value = "1M")]
+    #[arg(value_parser = zkcells_text::parse_size::<usize>)]
     max_unsent: usize,
     /// The maximum number of watched paths per client
     #[arg(long, help_heading = LIMITS_HEADING, value_name = "N", default_value_t = 1_000_000)]

@@ -6,11 +6,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use zkcells::internal::LocalSessions;
+use zkcells::internal::store::read_tree_file;
 use zkcells::{Error, ErrorKind, Secret};
 use zkcells_data::offline;
 use zkcells_data::offline::OfflineOptions;
 use zkcells_data::sources::{Consistency, Source as _, nodes_to_serve};
 use zkcells_test_server::{Limits, Server, ServerBuilder};
+use zkcells_text::accounts::{self, Account, AccountKind};
 
 use super::access::ExposureArgs;
 use super::listen_tls::ListenTlsArgs;
@@ -78,14 +80,14 @@ pub(crate) struct TestServerArgs {
     #[arg(long, value_name = "PORT", requires = "listen_cert")]
     secure_port: Vec<u16>,
     /// ZooKeeper's minSessionTimeout [default: 2 ticks]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = zkcells_text::parse_duration)]
     min_session_timeout: Option<Duration>,
     /// ZooKeeper's maxSessionTimeout [default: 20 ticks]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = zkcells_text::parse_duration)]
     max_session_timeout: Option<Duration>,
     /// How often emptied containers are deleted, like znode.container.checkIntervalMs
     #[arg(long, value_name = "DURATION", default_value = "1m")]
-    #[arg(value_parser = humantime::parse_duration)]
+    #[arg(value_parser = zkcells_text::parse_duration)]
     container_check_interval: Duration,
     /// Reject writes that exceed the hard limit of a quota, like enforceQuota; see zk quota
     #[arg(long)]
@@ -101,7 +103,8 @@ pub(crate) struct TestServerArgs {
     #[arg(long, value_enum, value_name = "MODE")]
     local_sessions: Option<LocalSessionsArg>,
     /// The maximum total size of all paths and data
-    #[arg(long, help_heading = super::LIMITS_HEADING, value_name = "BYTES", default_value_t = 4 << 30)]
+    #[arg(long, help_heading = super::LIMITS_HEADING, value_name = "SIZE", default_value = "4G")]
+    #[arg(value_parser = zkcells_text::parse_size::<usize>)]
     max_bytes: usize,
     #[command(flatten)]
     protocol: ProtocolArgs,
@@ -215,15 +218,17 @@ pub(super) async fn run(
 /// Reads the `user:password` lines of `--sasl-users`.
 fn read_sasl_users(file: &Path) -> Result<Vec<Secret>, String> {
     let text = Secret::from_file(file)?;
-    let lines = text.expose().lines().enumerate();
-    let users = lines.map(|(index, line)| {
-        if line.contains(':') && line.is_ascii() {
-            Ok(Secret::new(line))
-        } else {
-            Err(format!("{}, line {}: expected user:password in ASCII", file.display(), index + 1))
-        }
+    let users = accounts::parse(text.expose(), AccountKind::Password).map(|account| {
+        let Account { line, name, secret } = account?;
+        let login = Some(format!("{name}:{secret}")).filter(|login| login.is_ascii());
+        login.map(Secret::new).ok_or_else(|| format!("line {line} is not ASCII"))
     });
-    users.collect()
+    let users: Result<Vec<Secret>, String> = users.collect();
+    let users = users.map_err(|why| format!("{}, {why}", file.display()))?;
+    // Without users, the server would not ask for a password.
+    Some(users)
+        .filter(|users| !users.is_empty())
+        .ok_or_else(|| format!("{} has no user", file.display()))
 }
 
 /// Returns the options of a server with the nodes of `--tree`.
@@ -238,7 +243,5 @@ async fn load_tree(name: &Path, files: &OfflineOptions) -> Result<ServerBuilder,
         }
         return Server::memory().with_nodes(nodes_to_serve(&tree).await?);
     }
-    Server::memory().with_tree(std::fs::read_to_string(name).map_err(|err| {
-        Error::new("test-server", name.display().to_string(), ErrorKind::Io).with_cause(err)
-    })?)
+    Server::memory().with_tree(read_tree_file(name)?)
 }

@@ -17,7 +17,7 @@ pub(super) struct TrafficArgs {
     audit_log: Option<PathBuf>,
     /// Log requests that take at least this long
     #[arg(long, value_name = "DURATION", default_value = "1s")]
-    #[arg(value_parser = humantime::parse_duration)]
+    #[arg(value_parser = zkcells_text::parse_duration)]
     slow_request: Duration,
     /// Slow down each client address to N requests a second on the ZooKeeper ports
     #[arg(long, value_name = "N", value_parser = parse_rate)]

@@ -9,6 +9,7 @@ use hyper_util::rt::TokioIo;
 use zkcells::internal::servers::connect_to_host;
 use zkcells::{Secret, Tls};
 use zkcells_server::top::TopReport;
+use zkcells_text::accounts::{self, Account, AccountKind};
 
 use super::TopArgs;
 use crate::term::describe::printable;
@@ -101,19 +102,21 @@ impl GatewayClient {
 }
 
 fn authorization(args: &TopArgs) -> Result<Option<HeaderValue>, String> {
-    let (file, scheme) = match (&args.token_file, &args.password_file) {
-        (Some(file), _) => (file, "Bearer"),
-        (None, Some(file)) => (file, "Basic"),
+    let (file, kind) = match (&args.token_file, &args.password_file) {
+        (Some(file), _) => (file, AccountKind::Token),
+        (None, Some(file)) => (file, AccountKind::Password),
         (None, None) => return Ok(None),
     };
     let secret = Secret::from_file(file)?;
     // The gateway's own files work, too: their first account is used.
-    let is_account = |line: &&str| !line.trim().is_empty() && !line.trim_start().starts_with('#');
-    let line = secret.expose().lines().find(is_account).unwrap_or_default();
-    let token = line.split_once(':').map_or(line, |(_name, token)| token);
-    let line = if scheme == "Basic" { STANDARD.encode(line) } else { token.trim().into() };
-    let value = HeaderValue::try_from(format!("{scheme} {line}"));
-    let mut value = value.map_err(|_| format!("{} has control characters", file.display()))?;
+    let first =
+        accounts::parse(secret.expose(), kind).next().unwrap_or(Err("it has no account".into()));
+    let Account { name, secret, .. } = first.map_err(|why| format!("{}, {why}", file.display()))?;
+    let value = match kind {
+        AccountKind::Token => format!("Bearer {secret}"),
+        AccountKind::Password => format!("Basic {}", STANDARD.encode(format!("{name}:{secret}"))),
+    };
+    let mut value = HeaderValue::try_from(value).map_err(|err| err.to_string())?;
     value.set_sensitive(true);
     Ok(Some(value))
 }

@@ -66,7 +66,7 @@ pub(crate) struct TopArgs {
     limit: u8,
     /// The time between two reports
     #[arg(long, value_name = "DURATION", default_value = "1s")]
-    #[arg(value_parser = humantime::parse_duration)]
+    #[arg(value_parser = zkcells_text::parse_duration)]
     interval: Duration,
     /// Print one report, and exit
     #[arg(long)]

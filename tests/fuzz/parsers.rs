@@ -1,0 +1,209 @@
+//! What must hold for any input of each parser. `tests/run` tries seeded inputs, and `tests/long fuzz` searches.
+
+use std::io::{BufReader, Read as _, Write as _};
+
+use serde_json::Value;
+use tempfile::NamedTempFile;
+use zkcells::wildcard::Pattern;
+use zkcells::{Acl, Auth, Cells, Hosts, MemoryEnsemble, ZkPath};
+use zkcells_change::fields::{self, FieldEdit, MissingFields};
+use zkcells_text::accounts::{self, AccountKind};
+use zkcells_text::{TextReader, json, properties, quoting};
+
+/// A parser, with valid input from which other input is derived.
+pub(crate) struct Parser {
+    pub(crate) name: &'static str,
+    pub(crate) sample: &'static [u8],
+    /// Panics if a property is violated. Returns `None` if the input is refused.
+    pub(crate) check: fn(&[u8]) -> Option<()>,
+}
+
+const fn parser(
+    name: &'static str,
+    sample: &'static [u8],
+    check: fn(&[u8]) -> Option<()>,
+) -> Parser {
+    Parser { name, sample, check }
+}
+
+pub(crate) const PARSERS: [Parser; 18] = [
+    parser("encoding", b"\xff\xfea\0\x3d\xd8\x00\xde\n\0", encoding),
+    parser("properties", b"# c\na\\ b = c\\\n  d\ne:\\u00e9 \n", java_properties),
+    parser("size", b"1.5 MiB", size),
+    parser("duration", b"1h 30m", duration),
+    parser("id", b"0x1f00", id),
+    parser("accounts", b"# c\nann:a b\nbob:b\n", account_lines),
+    parser("quoting", br#"set --acl='a b' "c\"d" 'it'\''s' # e"#, words),
+    parser("json", br#"{"a \" b": [1.10, {"c\\": null}]}"#, compact_json),
+    parser(
+        "configuration",
+        br#"{"a": {"addrs": ["h:1"], "max_request": "4M", "acl": "creator"}}"#,
+        configuration,
+    ),
+    parser("jaas", br#"Client { /* c */ M required username="a" password="b\"c"; };"#, jaas),
+    parser("hosts", b"zk://a:1,[::1]:2/app", hosts),
+    parser("pattern", br"/a/{b,c*}/[^d-f]\*?", pattern),
+    parser("acl", b"ip:10.0.0.0/8:cdrwa", acl),
+    parser("tree", br#"{"/a/b": "c", "/a": [1.10]}"#, tree),
+    parser("patch-json", br#"a.b.-=2|{ "a.b" : [1], "c": {"d": "e"} }"#, patch),
+    parser("patch-lines", b"b=3|# c\na = 1\r\nb=2", patch),
+    parser(
+        "backup",
+        b"{\"zkcells_backup\":2,\"roots\":[\"/a\"]}\n{\"path\":\"/a\"}\n{\"end\":1}\n",
+        backup,
+    ),
+    parser("plan", include_bytes!("../releases/d117c6ca/stored/sync.plan"), plan),
+];
+
+fn text(input: &[u8]) -> Option<&str> {
+    str::from_utf8(input).ok()
+}
+
+fn saved(input: &[u8]) -> NamedTempFile {
+    let mut file = NamedTempFile::new().expect("a temporary file");
+    file.write_all(input).expect("room for it");
+    file
+}
+
+fn with_crlf(text: &str) -> String {
+    text.replace("\r\n", "\n").replace('\r', "\n").replace('\n', "\r\n")
+}
+
+fn encoding(input: &[u8]) -> Option<()> {
+    let whole = zkcells_text::decode(input).ok();
+    for step in [1, 3, 4096] {
+        let mut streamed = String::new();
+        let read =
+            TextReader::new(BufReader::with_capacity(step, input)).read_to_string(&mut streamed);
+        assert_eq!(read.is_ok().then_some(&*streamed), whole.as_deref());
+    }
+    whole.map(drop)
+}
+
+fn java_properties(input: &[u8]) -> Option<()> {
+    let parsed = properties::parse(text(input)?);
+    assert_eq!(properties::parse(&with_crlf(text(input)?)), parsed);
+    parsed.ok().map(drop)
+}
+
+fn size(input: &[u8]) -> Option<()> {
+    let size: u64 = zkcells_text::parse_size(text(input)?).ok()?;
+    assert_eq!(zkcells_text::parse_size(&text(input)?.to_lowercase()), Ok(size));
+    assert_eq!(zkcells_text::parse_size(&size.to_string()), Ok(size));
+    Some(())
+}
+
+fn duration(input: &[u8]) -> Option<()> {
+    zkcells_text::parse_duration(text(input)?).ok()?;
+    assert!(!input.contains(&b'M'));
+    Some(())
+}
+
+fn id(input: &[u8]) -> Option<()> {
+    let id = zkcells_wire::parse_id(text(input)?)?;
+    let digits = |text: &str| text.to_lowercase().trim_start_matches(['0', 'x']).to_owned();
+    assert_eq!(digits(&format!("{id:x}")), digits(text(input)?));
+    Some(())
+}
+
+fn account_lines(input: &[u8]) -> Option<()> {
+    let logins = |text: &str| -> Result<Vec<_>, _> {
+        let all = accounts::parse(text, AccountKind::Password);
+        all.map(|account| account.map(|it| format!("{}:{}", it.name, it.secret))).collect()
+    };
+    let parsed = logins(text(input)?);
+    assert_eq!(logins(&with_crlf(text(input)?)), parsed);
+    assert!(
+        parsed.ok()?.iter().all(|login| login.trim() == login && !login.contains(char::is_control))
+    );
+    Some(())
+}
+
+/// The check and the shell's rules agree on where the comment starts.
+fn words(input: &[u8]) -> Option<()> {
+    let (_, line) = zkcells_text::lines(text(input)?).next()?;
+    let comment = quoting::check(line).ok()?;
+    let letters = |text: &str| text.replace(|c: char| !c.is_alphanumeric(), "");
+    assert_eq!(letters(&(shlex::split(line)?.concat() + comment)), letters(line));
+    Some(())
+}
+
+fn compact_json(input: &[u8]) -> Option<()> {
+    let value: Value = json::parse(text(input)?).ok()?;
+    assert_eq!(json::parse(&json::compact(text(input)?)), Ok(value));
+    Some(())
+}
+
+fn configuration(input: &[u8]) -> Option<()> {
+    // These keys would open files.
+    let text = text(input)
+        .filter(|it| !["file", "properties", r"\u"].iter().any(|key| it.contains(key)))?;
+    let cells = Cells::builder().config_json(text).build();
+    assert!(cells.as_ref().err().is_none_or(|err| !err.to_string().contains('\n')));
+    cells.ok().map(drop)
+}
+
+fn jaas(input: &[u8]) -> Option<()> {
+    let auth = Auth::from_jaas(saved(input)).ok()?;
+    assert!(auth.scheme == "kerberos" || auth.secret.expose().contains(':'));
+    Some(())
+}
+
+fn hosts(input: &[u8]) -> Option<()> {
+    let hosts: Hosts = text(input)?.parse().ok()?;
+    assert_eq!(
+        format!("zk://{hosts}").replace("zk://dns-srv:/", "dns-srv:/").parse().ok(),
+        Some(hosts)
+    );
+    Some(())
+}
+
+fn pattern(input: &[u8]) -> Option<()> {
+    let pattern = Pattern::new(text(input)?).ok()?;
+    assert!(pattern.literal_path().is_none_or(|path| pattern.matches(&path)));
+    Some(())
+}
+
+fn acl(input: &[u8]) -> Option<()> {
+    let acl: Acl = text(input)?.parse().ok()?;
+    assert_eq!(acl.notation().parse().ok(), Some(acl));
+    Some(())
+}
+
+fn tree(input: &[u8]) -> Option<()> {
+    let loaded = MemoryEnsemble::load(saved(input));
+    assert_eq!(MemoryEnsemble::from_json(text(input)?).is_ok(), loaded.is_ok());
+    loaded.ok().map(drop)
+}
+
+/// The input is an edit, `|`, and the data. The format stays, and the edit is not needed twice.
+fn patch(input: &[u8]) -> Option<()> {
+    let (edit, data) = text(input)?.split_once('|')?;
+    let edit: FieldEdit = edit.parse().ok()?;
+    let apply = |data: &[u8], edit: &FieldEdit| {
+        fields::patch(&ZkPath::root(), data, std::slice::from_ref(edit), MissingFields::ALLOWED)
+            .ok()
+    };
+    let new = apply(data.as_bytes(), &edit)?;
+    assert_eq!(fields::is_json(&new), fields::is_json(data.as_bytes()));
+    if !edit.name().pointer().contains("/-") {
+        assert!(apply(&new, &edit).is_none_or(|again| again == new));
+    }
+    let removed = apply(&new, &FieldEdit::Remove(edit.name().clone()))?;
+    assert_eq!(fields::is_json(&removed), fields::is_json(&new));
+    Some(())
+}
+
+fn backup(input: &[u8]) -> Option<()> {
+    let opens = |bytes: &[u8]| zkcells_data::archive::Archive::open(saved(bytes).path()).is_ok();
+    let is_open = opens(input);
+    assert_eq!(opens(text(input)?.replace('\n', "\r\n\n").as_bytes()), is_open);
+    is_open.then_some(())
+}
+
+fn plan(input: &[u8]) -> Option<()> {
+    let opens = |bytes: &[u8]| zkcells_change::journal::Change::open(saved(bytes).path()).is_ok();
+    let is_open = opens(input);
+    assert_eq!(opens(text(input)?.replace('\n', "\r\n\n").as_bytes()), is_open);
+    is_open.then_some(())
+}

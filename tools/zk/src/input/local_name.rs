@@ -1,0 +1,41 @@
+//! Refuses the name of a local file if another tool, or a shell, would have read it as something else.
+
+use std::path::{Component, Path};
+
+use zkcells::{Error, ErrorKind, Hosts};
+
+/// Checks the first component of the relative path `name`, unless such a file or directory exists.
+pub(crate) fn check_local_name(name: &Path) -> Result<(), Error> {
+    let mut components = name.components();
+    let Some(Component::Normal(first)) = components.next() else { return Ok(()) };
+    let has_more = components.next().is_some();
+    let text = first.to_string_lossy();
+    let why = if Path::new(first).exists() {
+        return Ok(());
+    } else if text.starts_with('~') || text.ends_with(":~") {
+        "the shell has not expanded its ~; write $HOME"
+    } else if text.contains('\\') {
+        "it looks like a path of Windows; write slashes"
+    } else if is_remote(&text, has_more) {
+        "it looks like a node or a remote file; write /zk/CELL/PATH or zk://SERVERS/PATH for a node"
+    } else {
+        return Ok(());
+    };
+    let shown = Hosts::without_credentials(&name.to_string_lossy());
+    let why = format!("{why}, or write ./ before it for a local file of that name");
+    Err(Error::new("", shown, ErrorKind::BadArguments).with_detail(why))
+}
+
+/// Whether `first` starts a URL, Solr's `zk:PATH`, a connect string, a name for `scp`, or a node without its slash.
+fn is_remote(first: &str, has_more: bool) -> bool {
+    let Some((before, _)) = first.split_once(':') else {
+        return has_more && first.eq_ignore_ascii_case("zk");
+    };
+    let last = first.rsplit(':').next().unwrap_or_default();
+    // A time of day has fewer digits.
+    let is_port = last.len() >= 4 && last.parse::<u16>().is_ok();
+    (has_more && last.is_empty())
+        || is_port
+        || before.eq_ignore_ascii_case("zk")
+        || before.contains('@')
+}
