@@ -55,7 +55,7 @@ impl Auth {
     ///
     /// `Config` if the file cannot be read, other users may write it, or it has no secret of that scheme. The file may
     /// end with one line end. A `digest` or `sasl` secret must have no other, no control character, no blank around the
-    /// user or the password, and no `digest:` before them, because each would make another identity.
+    /// user or the password, and no quote or `digest:` before them, because each would make another identity.
     pub fn from_file(scheme: &str, file: impl AsRef<Path>) -> Result<Auth> {
         let file = file.as_ref();
         Auth::read(scheme, file).map_err(|why| {
@@ -153,7 +153,7 @@ fn tokens(text: &str) -> Option<Vec<Token>> {
     let mut rest = text.trim_start();
     while let Some(first) = rest.chars().next() {
         if rest.starts_with("//") {
-            rest = rest.split_once('\n').map_or("", |(_, after)| after);
+            rest = rest.split_once(['\n', '\r']).map_or("", |(_, after)| after);
         } else if let Some(comment) = rest.strip_prefix("/*") {
             rest = comment.split_once("*/")?.1;
         } else if let Some(string) = rest.strip_prefix('"') {

@@ -17,12 +17,18 @@ use crate::lines;
 /// The reason starts with a verb, so that the caller can name its subject.
 pub fn check_login(login: &str) -> Result<(), &'static str> {
     if login.contains(['\n', '\r']) {
-        return Err("has an extra line end, or more than one line; expected only user:password");
+        return Err("has an extra line end, or more than one line; remove it");
     }
-    if login.contains(|c: char| c.is_control() || matches!(c, '\u{200b}' | '\u{feff}')) {
+    if login.contains(is_invisible) {
         return Err("has a control character, or an invisible one; remove it");
     }
     let (user, password) = login.split_once(':').ok_or("has no colon; expected user:password")?;
+    if user.is_empty() || password.is_empty() {
+        return Err("lacks a user or a password; expected user:password");
+    }
+    if user.starts_with(['"', '\'']) {
+        return Err("starts with a quote; remove the quotes");
+    }
     if user.trim() != user || password.trim() != password {
         return Err("has a blank before or after the user or the password; remove it");
     }
@@ -35,6 +41,11 @@ pub fn check_login(login: &str) -> Result<(), &'static str> {
         return Err("starts with a scheme, such as digest:; expected only user:password");
     }
     Ok(())
+}
+
+fn is_invisible(c: char) -> bool {
+    let formats = ['\u{200b}'..='\u{200f}', '\u{202a}'..='\u{202e}', '\u{2060}'..='\u{2069}'];
+    c.is_control() || matches!(c, '\u{ad}' | '\u{feff}') || formats.iter().any(|it| it.contains(&c))
 }
 
 /// What the lines of a file of accounts hold.
@@ -70,9 +81,6 @@ pub fn parse(text: &str, kind: AccountKind) -> impl Iterator<Item = Result<Accou
 fn split(line: &str, kind: AccountKind) -> Result<(&str, &str), &'static str> {
     let (name, secret) = line.split_once(':').unwrap_or(("", line));
     match kind {
-        AccountKind::Password if name.is_empty() || secret.is_empty() => {
-            Err("lacks a user or a password; expected USER:PASSWORD")
-        }
         AccountKind::Password => check_login(line).map(|()| (name, secret)),
         AccountKind::Token => {
             let token = secret.trim();

@@ -389,7 +389,7 @@ impl Journal {
             |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
         if let Some(directory) = variable("ZK_JOURNAL") {
             let text = directory.to_string_lossy();
-            let word = text.trim().trim_matches(['"', '\'']).to_lowercase();
+            let word = text.trim().trim_matches(['"', '\'']).trim_end_matches('/').to_lowercase();
             let why = match &*text {
                 "off" => return Ok(None),
                 _ if word.starts_with('~') => "the shell has not expanded its ~; write $HOME",

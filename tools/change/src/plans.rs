@@ -8,6 +8,7 @@ use similar::{DiffTag, TextDiff};
 use zkcells::tree::Entry;
 use zkcells::{Acl, Cells, CreateOptions, ErrorKind, MultiOp, Result, ZkPath};
 use zkcells_data::decode::{self, Decoded};
+use zkcells_text::Mark;
 use zkcells_wire::quota::{Fields, LIMITS_NODE};
 
 use crate::fields::{FieldValues, compare, fields_of, list_items, whole_text};
@@ -437,6 +438,8 @@ impl DataPrinter<'_> {
             return vec![Line::new(PRIVATE_DATA.into(), (old, new))];
         }
         let mut lines = Vec::new();
+        let are_utf16 =
+            [old, new].map(|data| zkcells_text::split_mark(data).0 == Some(Mark::Utf16));
         if let (Some(old), Some(new)) = (fields_of(old), fields_of(new)) {
             for field in compare(&[("old".into(), old), ("new".into(), new)]) {
                 if let [(old, _), (new, _)] = &field.values[..] {
@@ -455,6 +458,11 @@ impl DataPrinter<'_> {
             } else {
                 self.list_changes("", &old_lines, &new_lines)
             };
+        }
+        match are_utf16 {
+            [false, true] => lines.push(Line::plain("the new data is UTF-16".into())),
+            [true, false] => lines.push(Line::plain("the old data is UTF-16".into())),
+            _ => {}
         }
         if lines.is_empty() {
             lines.push(Line::plain("only the layout changes".into()));

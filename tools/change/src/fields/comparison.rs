@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use zkcells::ZkPath;
 use zkcells_data::decode::Decoded;
+use zkcells_text::Mark;
 use zkcells_text::json::compact;
 
 use super::json::{elements, entries, text_of};
@@ -114,7 +115,11 @@ pub fn fields_or_data(path: &ZkPath, data: &[u8]) -> Vec<(String, String)> {
 
 /// Returns the content of `decoded`, with escapes if it is binary. Unlike a hex dump, it is never cut.
 pub(crate) fn whole_text(decoded: &Decoded<'_>) -> String {
-    decoded.as_str().map_or_else(|| decoded.content.escape_ascii().to_string(), String::from)
+    let is_wide = zkcells_text::split_mark(&decoded.content).0 == Some(Mark::Utf16);
+    // As escapes, a password in UTF-16 would not be masked.
+    let wide = || is_wide.then(|| zkcells_text::decode(&decoded.content).ok()).flatten();
+    let text = decoded.as_str().map(String::from).or_else(|| Some(wide()?.into_owned()));
+    text.unwrap_or_else(|| decoded.content.escape_ascii().to_string())
 }
 
 /// Compares the fields of one node in several cells, which are given by name. Fields keep their order.

@@ -165,7 +165,7 @@ impl Container {
         // Moves `rest` past its next `token`, and returns the punctuation before that.
         let mut skip = |token: &str| {
             let after = rest.trim_start_matches([' ', '\t', '\n', '\r', ',', ':']);
-            let punctuation = rest.strip_suffix(after)?.to_owned();
+            let punctuation = rest.split_at(rest.len() - after.len()).0.to_owned();
             rest = after.strip_prefix(token)?;
             Some(punctuation)
         };

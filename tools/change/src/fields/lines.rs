@@ -150,6 +150,11 @@ fn new_value<'a>(edit: &'a FieldEdit, key: &str) -> Result<Option<&'a str>, Stri
         FieldEdit::Assign(_, value) if value.starts_with(BLANKS) => {
             Err(format!("the value of {key} starts with a blank, which readers skip"))
         }
+        FieldEdit::Assign(_, value) if properties::parse(&format!("key={value}")).is_err() => {
+            Err(format!(
+                r"the value of {key} has a malformed \u escape, so Java could read no line; write \\"
+            ))
+        }
         FieldEdit::Assign(_, value) => Ok(Some(value)),
         FieldEdit::Replace(..) => Err(format!("lines have no types; write {key}=VALUE")),
         FieldEdit::Remove(_) => Ok(None),

@@ -109,14 +109,16 @@ impl ServerConfig {
 
     /// Whether `file` looks like a server's configuration, even one that the server cannot read.
     pub fn is_in(file: &Path) -> bool {
-        let is_setting = |property: properties::Property<'_>| {
-            let (key, ..) = property.parts();
-            matches!(key, "dataDir" | "dataLogDir" | "tickTime" | "clientPort")
-                || key.starts_with("server.")
-        };
-        let bytes = read_bytes(file).unwrap_or_default();
-        zkcells_text::decode_latin1(&bytes)
-            .is_ok_and(|text| properties::entries(&text).any(is_setting))
+        // Without NUL and a mark, UTF-16 reads like ASCII.
+        let mut bytes = read_bytes(file).unwrap_or_default();
+        bytes.retain(|byte| *byte != 0 && byte.is_ascii());
+        let text = String::from_utf8_lossy(&bytes);
+        let first = properties::entries(&text).next();
+        first.is_some_and(|first| {
+            let (key, separator, _) = first.parts();
+            let is_plain = key.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
+            key == "dataDir" || (is_plain && separator.is_some())
+        })
     }
 
     /// Looks in `$ZOOCFGDIR` and in the usual places for the `zoo.cfg` whose `dataDir` is `directory`.
@@ -138,10 +140,15 @@ fn read_properties(file: &Path) -> io::Result<(BTreeMap<String, String>, Option<
 }
 
 fn encoding_problem(bytes: &[u8]) -> Option<&'static str> {
-    Some(match zkcells_text::split_mark(bytes).0? {
-        Mark::Utf8 => "ZooKeeper takes its byte order mark for a part of its first line",
-        Mark::Utf16 => "it is UTF-16, which ZooKeeper cannot read",
-    })
+    match zkcells_text::split_mark(bytes) {
+        (Some(Mark::Utf8), _) => {
+            Some("ZooKeeper takes its byte order mark for a part of its first line")
+        }
+        (Some(Mark::Utf16), _) | (None, [0, ..] | [_, 0, ..]) => {
+            Some("it is UTF-16, which ZooKeeper cannot read")
+        }
+        (None, _) => None,
+    }
 }
 
 fn read_bytes(file: &Path) -> io::Result<Vec<u8>> {
@@ -233,8 +240,9 @@ impl Obstacles {
             }
         };
         // ZooKeeper accepts no spaces either.
-        let number =
-            String::from_utf8_lossy(&bytes).lines().next().and_then(|line| line.parse().ok());
+        let number = zkcells_text::lines(&String::from_utf8_lossy(&bytes))
+            .next()
+            .and_then(|(_, line)| line.parse().ok());
         if number.is_none() {
             let cause = encoding_problem(&bytes).map(|it| format!(": {it}")).unwrap_or_default();
             self.add(format!("{} holds no number{cause}", file.display()), advice);

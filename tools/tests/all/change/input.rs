@@ -109,6 +109,9 @@ async fn a_secret_is_one_identity_or_is_refused() {
         (r"app: pw1", "blank"),
         (r"app:p\tw1", "control character"),
         (r"digest:app:pw1", "scheme"),
+        (r#""app:pw1""#, "quote"),
+        (r"app:pw1\342\200\216", "invisible"),
+        ("app:", "lacks"),
     ] {
         for reads in [
             "zk --auth digest:saved touch /zk/a/new",
@@ -190,6 +193,9 @@ async fn lines_of_keys_and_values_are_read_as_in_java() {
         (&patched(r"\357\273\277a=é\nb=1", "b=2", r"\357\273\277a=é\nb=2"), 0, ""),
         (&patched(r#"\357\273\277{"a":1}"#, "a=2", r#"\357\273\277{"a":2}"#), 0, ""),
         (&patched(r"a=1\nb=1", "a= 2", ""), 1, "blank"),
+        (&patched(r"a=1\nb=1", r"a=C:\users", ""), 1, "malformed"),
+        (r"printf 'a=1\nb=1' | iconv -t utf-16 | zk set -n /zk/a/kv - >&2", 0, "UTF-16"),
+        (r"printf 'password: canary' | iconv -t utf-16 | zk set -n /zk/a/kv - | tr -d '\\x0' | grep -c canary", 1, ""),
         (&patched(r"a=1\nkey: value", "a=2", ""), 1, "line 2"),
         (&patched(r"a=1\n\nb=1,\\\n 2", "a=2", ""), 1, "line 3"),
         (&patched(r"\377\376a\0=\0b\0", "a=2", ""), 1, "UTF-16"),
@@ -241,6 +247,8 @@ async fn a_mistyped_setting_gets_its_cause() {
     let set = "zk set /zk/a/app/dir/leaf new";
     fleet.assert_all(&[
         (&format!("ZK_JOURNAL=OFF {set}"), 1, "ZK_JOURNAL"),
+        (&format!("ZK_JOURNAL=off/ {set}"), 1, "ZK_JOURNAL"),
+        ("zk cp /zk/a/app/config \"$(printf 'copy\\r')\"", 1, "CRLF"),
         (&format!("ZK_JOURNAL=false {set}"), 1, "ZK_JOURNAL"),
         (&format!("ZK_JOURNAL='~/journal' {set}"), 1, "ZK_JOURNAL"),
         ("test ! -e OFF -a ! -e false -a ! -e '~'; zk cat /zk/a/app/dir/leaf | grep data", 0, ""),
@@ -268,6 +276,7 @@ async fn a_name_of_another_tool_never_becomes_a_local_file() {
         r"\zk\a",
         "ann@h:copy",
         "zk/b/app",
+        "host:copy",
     ] {
         for command in [
             "cp -r /zk/a/app/dir",
@@ -302,8 +311,9 @@ async fn an_archive_of_another_tool_creates_no_odd_node() {
         (&unzip(r"'a\\b'"), 1, "backslash"),
         (&unzip("'C:/a'"), 1, "drive"),
         (&unzip("'a/zknode.data'"), 1, "zk cp -r"),
+        (&unzip("'a/b', 'a/c', './a/b'"), 1, "two files"),
         ("! zk stat /zk/a/app/in", 0, ""),
-        (&unzip(r"'./a/b', '__MACOSX/a/._b', 'a/.DS_Store', '/a/c\\d'"), 0, ""),
+        (&unzip(r"'./a/b', '__MACOSX/a/._b', 'a/.DS_Store', 'a/._b', '/a/c\\d'"), 0, ""),
         ("test $(zk ls /zk/a/app/in) = a; test $(zk ls /zk/a/app/in/a | wc -l) = 2", 0, ""),
     ]);
 }
@@ -324,6 +334,8 @@ async fn the_kind_of_a_file_comes_from_its_content() {
             0,
             "byte order mark",
         ),
+        ("echo datadir=data > zoo.cfg; zk doctor --offline zoo.cfg", 1, "no dataDir"),
+        ("iconv -t utf-16le zoo.conf > zoo.cfg; zk doctor --offline zoo.cfg", 1, "UTF-16"),
         ("iconv -t utf-16 zoo.conf > zoo.cfg; zk doctor --offline zoo.cfg", 1, "UTF-16"),
     ]);
 }
@@ -375,9 +387,13 @@ async fn input_beyond_a_limit_is_refused_with_little_memory() {
     fleet.assert_all(&Vec::from_iter(rows));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_comparison_unpacks_a_limited_amount_of_data() {
-    Fleet::start().await.assert_all(&[(
+mod real_time {
+    use super::*;
+
+    /// A debug build needs a minute to reach the limit.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_comparison_unpacks_a_limited_amount_of_data() {
+        Fleet::start().await.assert_all(&[(
         r#"python3 - <<'END'
 import gzip, json
 server = json.load(open('cells.json'))['a']['addrs']
@@ -389,4 +405,5 @@ END
         1,
         "256 MiB",
     )]);
+    }
 }

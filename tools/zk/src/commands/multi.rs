@@ -218,7 +218,7 @@ async fn read(file: &Endpoint, max_bytes: usize) -> Result<(Vec<usize>, Vec<Mult
 fn parse(line: &str) -> Result<Option<ScriptLine>, String> {
     let comment = zkcells_text::quoting::check(line)?;
     let words = shlex::split(line);
-    let words = words.ok_or("a quote is not closed; use --file for data with several lines")?;
+    let words = words.ok_or("a quote is not closed, or a backslash ends the line; use --file for data with several lines")?;
     if words.is_empty() {
         return Ok(None);
     }

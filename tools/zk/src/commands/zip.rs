@@ -184,12 +184,19 @@ pub(super) async fn unzip(context: &mut Context, args: UnzipArgs) -> Result<(), 
     parents_first.sort_by_cached_key(|index| {
         Some(node_name(&archive.name_for_index(*index)?.ok()?).ok()??.to_owned())
     });
+    let mut previous = None;
     for index in parents_first {
         let Some((path, data)) =
             read_entry(&mut archive, index, &top, max_bytes).map_err(failed)?
         else {
             continue;
         };
+        if previous.replace(path.clone()).is_some_and(|previous| previous == path) {
+            return Err(failed(io::Error::other(format!(
+                "it has two files for {path}; remove one"
+            )))
+            .into());
+        }
         let is_protected = archive.by_index(index).map(|file| file.comment() == PROTECTED_COMMENT);
         let is_protected = is_protected.map_err(|err| failed(err.into()))?;
         puts.planner.drops_acls |= is_protected;
@@ -203,7 +210,7 @@ pub(super) async fn unzip(context: &mut Context, args: UnzipArgs) -> Result<(), 
     puts.write(context).await
 }
 
-/// Returns the relative path of the node for the file `name`, or `None` for the metadata of macOS.
+/// Returns the relative path of the node for the file `name`, or `None` for the metadata of macOS or Windows.
 ///
 /// `zk zip` and Vitess start each name with a slash, so any other name is from a general archiver.
 fn node_name(name: &str) -> Result<Option<&str>, &'static str> {
@@ -221,7 +228,10 @@ fn node_name(name: &str) -> Result<Option<&str>, &'static str> {
     } else if name.split('/').count() > MAX_FOREIGN_LEVELS {
         Err("has more than 1000 levels; use a shorter name")
     } else {
-        let is_metadata = first == "__MACOSX" || name.rsplit('/').next() == Some(".DS_Store");
+        let last = name.rsplit('/').next().unwrap_or_default();
+        let is_metadata = first == "__MACOSX"
+            || last.starts_with("._")
+            || matches!(last, ".DS_Store" | "Thumbs.db");
         Ok((!is_metadata).then_some(name))
     }
 }
@@ -238,7 +248,12 @@ fn read_entry(
         return Ok(None);
     }
     // Old versions of Go wrote UTF-8 without setting the UTF-8 flag.
-    let name = std::str::from_utf8(file.name_raw()).map_err(io::Error::other)?;
+    let name = std::str::from_utf8(file.name_raw()).map_err(|_| {
+        io::Error::other(format!(
+            "the name of its file {} is not UTF-8; rename it",
+            file.name_raw().escape_ascii()
+        ))
+    })?;
     let unusable = |why: &str| io::Error::other(format!("its file {name:?} {why}"));
     if file.is_symlink() {
         return Err(unusable("is a symbolic link; replace it with a copy"));

@@ -60,6 +60,9 @@ fn parse(entries: &str, password_file: Option<&Path>, advice: &str) -> Result<Ve
         // Also accepts `user:password`, the format of the files for --auth.
         let text = password.expose();
         let text = text.strip_prefix(&format!("{}:", entry.id)).unwrap_or(text);
+        if text.starts_with(&format!("\"{}:", entry.id)) {
+            return Err(failed("the login starts with a quote; remove the quotes".into()));
+        }
         zkcells_text::accounts::check_login(&format!("{}:{text}", entry.id))
             .map_err(|why| failed(format!("the password {why}")))?;
         *entry = Acl::digest(entry.perms, &entry.id, text);

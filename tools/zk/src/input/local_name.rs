@@ -6,13 +6,19 @@ use zkcells::{Error, ErrorKind, Hosts};
 
 /// Checks the first component of the relative path `name`, unless such a file or directory exists.
 pub(crate) fn check_local_name(name: &Path) -> Result<(), Error> {
+    if name.to_string_lossy().ends_with('\r') && !name.exists() {
+        let err = Error::new("", name.to_string_lossy().trim_end(), ErrorKind::BadArguments);
+        return Err(
+            err.with_detail("its name ends with a CR; save the script without CRLF line ends")
+        );
+    }
     let mut components = name.components();
     let Some(Component::Normal(first)) = components.next() else { return Ok(()) };
     let has_more = components.next().is_some();
     let text = first.to_string_lossy();
     let why = if Path::new(first).exists() {
         return Ok(());
-    } else if text.starts_with('~') || text.ends_with(":~") {
+    } else if text.starts_with('~') {
         "the shell has not expanded its ~; write $HOME"
     } else if text.contains('\\') {
         "it looks like a path of Windows; write slashes"
@@ -34,8 +40,6 @@ fn is_remote(first: &str, has_more: bool) -> bool {
     let last = first.rsplit(':').next().unwrap_or_default();
     // A time of day has fewer digits.
     let is_port = last.len() >= 4 && last.parse::<u16>().is_ok();
-    (has_more && last.is_empty())
-        || is_port
-        || before.eq_ignore_ascii_case("zk")
-        || before.contains('@')
+    let is_host = before.chars().all(|c| c.is_ascii_alphabetic() || c == '.');
+    (has_more && last.is_empty()) || is_port || is_host || before.contains('@')
 }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use jiff::tz::TimeZone;
 use zkcells::Error;
-use zkcells_data::offline::{OfflineConn, OfflineOptions, Point};
+use zkcells_data::offline::{self, OfflineConn, OfflineOptions, Point};
 use zkcells_ops::ServerConfig;
 
 use crate::term::output::print_error_as_typed;
@@ -36,7 +36,10 @@ impl OfflineArgs {
         let Some(name) = &self.offline else { return Ok(None) };
         let config = if name.is_dir() {
             ServerConfig::of_directory(name)
-        } else if ServerConfig::is_in(name) {
+        } else if !offline::is_snapshot(name)
+            && !offline::is_backup(name)
+            && ServerConfig::is_in(name)
+        {
             let config = ServerConfig::read(name)?;
             self.offline = Some(config.data_dir.clone());
             Some(config)
