@@ -177,11 +177,11 @@ pub use conn::scoped::ScopedConn;
 pub use conn::zk::ZkConn;
 pub use conn::{Call, Conn, ConnExt, MemoryConn, MemoryEnsemble, Pending};
 pub use model::{
-    Acl, Auth, BoxError, CellName, Children, CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind,
-    Event, EventKind, Failed, Hosts, Identity, IntoDeadline, IntoPath, Lease, Loss, Mode, Moment,
-    Multi, MultiOp, MultiReply, Node, Partial, Perms, Read, ReadReply, Result, Secret, Session,
-    SessionState, Stat, StorePassword, Tls, TreeEvent, TreeWatch, Updates, Version, Watch, ZkPath,
-    fault,
+    Acl, Auth, BoxError, CellName, CellState, Children, CreateOptions, DEFAULT_TIMEOUT, Error,
+    ErrorKind, Event, EventKind, Failed, Hosts, Identity, IntoDeadline, IntoPath, Lease, Loss,
+    Mode, Moment, Multi, MultiOp, MultiReply, Node, Partial, Perms, Read, ReadReply, Result,
+    Secret, Session, SessionState, Stat, StorePassword, Tls, TreeEvent, TreeWatch, Updates,
+    Version, Watch, ZkPath, fault,
 };
 
 /// The examples of the README.

@@ -1,12 +1,14 @@
-//! The log events and metrics of this crate.
+//! The log events, spans and metrics of this crate.
 //!
 //! Connections to servers report through [`tracing`](https://docs.rs/tracing) and
 //! [`metrics`](https://docs.rs/metrics). Install a subscriber and a recorder to see the reports. They never
-//! contain data or secrets. Paths appear only in debug events, except in events of recipes and mirrors, and in
+//! contain data or secrets. Paths appear only in spans and debug events, except in events of recipes and mirrors, and in
 //! `leases lost`, so that the owner of the nodes can find them. The field `cell` is the name in the
 //! configuration. For a connection without a configuration it is [`SessionOptions::with_label`], or else the
 //! list of servers. If cells share a session ([`ConnCache`]), its events and gauges have the name of the cell
 //! that opened it; operations are counted for each cell.
+//!
+//! # Events
 //!
 //! | target | level | events |
 //! |---|---|---|
@@ -30,10 +32,30 @@
 //! nothing once there is a subscriber. If your process logs through the crate `log` instead, filter the target:
 //! `RUST_LOG=info,zookeeper_client=off`.
 //!
+//! # Spans
+//!
+//! Each call to a cell has a span `call` below the caller's current span, and each [`Wait`](recipes::Wait) of a recipe
+//! has a span `wait` around its calls. They have the target `zkcells::call` and the level `DEBUG`, and end with their
+//! future. Replies from a cache, and the requests of views and guards in the background, have none.
+//!
+//! | field | value |
+//! |---|---|
+//! | `db.system.name`, `db.namespace`, `db.operation.name` | `zookeeper`; the cell; the operation, such as `get` or `acquire` |
+//! | `zookeeper.path` | the path; for a `multi` or a bulk read, the first one |
+//! | `error.type` | the [`ErrorKind`](crate::ErrorKind) of a failure |
+//! | `otel.name`, `otel.kind` | for `tracing-opentelemetry`: a name such as `get nyc`, and `client` for a call |
+//! | `otel.status_code` | `ERROR` after a failure, except `NoNode`, `NodeExists`, `BadVersion`, `NotEmpty` and `Cancelled` |
+//!
+//! # Metrics
+//!
+//! **The exporter must use `metrics` 0.25**, as `metrics-exporter-prometheus` 0.19 does. Each version has a recorder of
+//! its own, so another one gets no series.
+//!
 //! | metric | labels | meaning |
 //! |---|---|---|
-//! | `zkcells_sessions_connected`, `zkcells_sessions_disconnected` | `cell` | gauges: sessions that are connected to a server, and sessions that currently are not |
-//! | `zkcells_sessions_opened_total` | `cell` | opened sessions |
+//! | `zkcells_sessions_connected`, `zkcells_sessions_disconnected` | `cell` | gauges: sessions that are connected to a server, and sessions that are not, or that a dial has yet to open |
+//! | `zkcells_sessions_opened_total`, `zkcells_sessions_expired_total` | `cell` | sessions that were opened, and that the servers have expired |
+//! | `zkcells_guards_lost_total` | `cell` | locks, leaderships, claims and other leases that were lost while they were held |
 //! | `zkcells_watches` | `cell` | gauge: active watches, tree watches included |
 //! | `zkcells_operations_ok_total`, `…_refused_total` | `cell`, `op` | operations that a server performed, or rejected, for example with `NoNode` |
 //! | `zkcells_operations_not_sent_total`, `…_unknown_total` | `cell`, `op` | operations that no server received, and operations whose reply was lost or late |

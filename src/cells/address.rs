@@ -1,7 +1,7 @@
 //! The address of a cell: the servers of an ensemble, or an in-memory ensemble.
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use super::json::ConfigValue;
 use crate::model::{Hosts, hosts_and_ports, safe_reason};
@@ -22,20 +22,20 @@ const EXPECTED: &str = "expected \"host:port,host:port\", optionally followed by
 impl Address {
     /// Parses the address of one ensemble: a string, or a list of servers.
     ///
-    /// File names are relative to `directory`. The error is the reason.
-    pub(super) fn read(value: ConfigValue, directory: &Path) -> Result<Address, String> {
+    /// The error is the reason.
+    pub(super) fn read(value: ConfigValue) -> Result<Address, String> {
         match value {
-            ConfigValue::Text(text) => Address::parse(&text, directory),
-            ConfigValue::Array(servers) => Address::parse(&join_servers(servers)?, directory),
+            ConfigValue::Text(text) => Address::parse(&text),
+            ConfigValue::Array(servers) => Address::parse(&join_servers(servers)?),
             other => Err(format!("found {}; {EXPECTED}", other.describe())),
         }
     }
 
     /// Parses an address from a string, as [`read`](Self::read) does.
-    pub(super) fn parse(text: &str, directory: &Path) -> Result<Address, String> {
+    pub(super) fn parse(text: &str) -> Result<Address, String> {
         let text = text.trim();
         if let Some(file) = text.strip_prefix("memory:") {
-            return Ok(Address::Memory((!file.is_empty()).then(|| directory.join(file))));
+            return Ok(Address::Memory((!file.is_empty()).then(|| file.into())));
         }
         if text.is_empty() {
             return Err(format!("the address is empty; {EXPECTED}"));
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Result<Address, String> {
-        Address::parse(text, Path::new("/etc/zookeeper"))
+        Address::parse(text)
     }
 
     #[test]
@@ -124,7 +124,7 @@ mod tests {
         assert_eq!(parse("memory:"), Ok(Address::Memory(None)));
         let tree = Address::Memory(Some("/etc/zookeeper/trees/nyc.json".into()));
         assert_eq!(tree.to_string(), "memory:/etc/zookeeper/trees/nyc.json");
-        assert_eq!(parse("memory:trees/nyc.json"), Ok(tree));
+        assert_eq!(parse("memory:/etc/zookeeper/trees/nyc.json"), Ok(tree));
         assert_eq!(parse("memory:/x.json"), Ok(Address::Memory(Some("/x.json".into()))));
     }
 

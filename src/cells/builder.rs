@@ -1,6 +1,7 @@
 //! Builds a configuration from settings, a file and the environment.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::ErrorKind as IoKind;
 use std::path::{Path, PathBuf};
@@ -21,6 +22,8 @@ use super::local::Local;
 use super::{CellConfig, CellTable, Cells};
 
 pub(super) const FILE_VARIABLE: &str = "ZK_CLIENT_CONFIG";
+/// The variable that holds the configuration itself.
+pub(super) const JSON_VARIABLE: &str = "ZK_CLIENT_CONFIG_JSON";
 
 /// The maximum size of a configuration file.
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -149,7 +152,8 @@ impl CellsBuilder {
         }
         let mut stamps = FileStamps::new();
         let (mut entries, files) = self.read(&mut stamps)?;
-        let context = FileContext { directory: Path::new(""), environment: &self.environment };
+        let context =
+            FileContext { directory: Some(Path::new("")), environment: &self.environment };
         let mut added = FileEntries::default();
         for (name, addrs) in &self.cells {
             let addrs = ConfigValue::Text(addrs.clone());
@@ -245,7 +249,7 @@ impl CellsBuilder {
             ConfigSource::File(file) => file.clone(),
             ConfigSource::Text(text) => {
                 let context =
-                    FileContext { directory: Path::new(""), environment: &self.environment };
+                    FileContext { directory: Some(Path::new("")), environment: &self.environment };
                 let entries = FileEntries::parse(text.as_bytes(), &context)
                     .map_err(|why| config_error("(text)", why))?;
                 return Ok((entries, Vec::new()));
@@ -253,12 +257,15 @@ impl CellsBuilder {
             ConfigSource::Default if !self.cells.is_empty() => {
                 return Ok((FileEntries::default(), Vec::new()));
             }
-            ConfigSource::Default => {
-                match self.environment.variable(FILE_VARIABLE).filter(|file| !file.is_empty()) {
-                    Some(file) => file.into(),
-                    None => return self.read_default(stamps),
+            ConfigSource::Default => match (self.named_file(), self.json_variable()) {
+                (Some(file), None) => file,
+                (None, Some(text)) => return Ok((self.parse_variable(&text)?, Vec::new())),
+                (None, None) => return self.read_default(stamps),
+                (Some(_), Some(_)) => {
+                    let why = format!("{FILE_VARIABLE} is set, too; empty one of them");
+                    return Err(config_error(JSON_VARIABLE, why));
                 }
-            }
+            },
         };
         stamps.insert(file.clone(), Stamp::of(&file));
         let text = match read_bounded(&file) {
@@ -319,10 +326,23 @@ impl CellsBuilder {
         self.explicit_file().or(variable.map(PathBuf::from))
     }
 
-    /// Whether a configuration file is named, or one of the default files exists.
+    /// Returns the configuration in the environment, unless there is none or the code overrides it.
+    pub(super) fn json_variable(&self) -> Option<OsString> {
+        let applies = matches!(self.source, ConfigSource::Default) && self.cells.is_empty();
+        self.environment.variable(JSON_VARIABLE).filter(|text| applies && !text.is_empty())
+    }
+
+    fn parse_variable(&self, text: &OsStr) -> Result<FileEntries> {
+        let context = FileContext { directory: None, environment: &self.environment };
+        let entries = FileEntries::parse(text.as_encoded_bytes(), &context);
+        entries.map_err(|why| config_error(JSON_VARIABLE, without_values(&why)))
+    }
+
+    /// Whether the environment has or names a configuration, or one of the default files exists.
     #[doc(hidden)] // For `zk`, which must find files as this builder does.
     pub fn has_file(&self) -> bool {
         self.named_file().is_some()
+            || self.json_variable().is_some()
             || self.environment.default_file.exists()
             || self.environment.user_file().is_some_and(|file| file.exists())
     }
@@ -331,9 +351,13 @@ impl CellsBuilder {
     ///
     /// # Errors
     ///
-    /// `Config` if the user has no home directory.
+    /// `Config` if the user has no home directory, or if the configuration is in a variable.
     #[doc(hidden)] // For `zk`, which must find files as this builder does.
     pub fn file_to_edit(&self) -> Result<PathBuf> {
+        if self.json_variable().is_some() {
+            let why = "the cells are in this variable; change it, or name a file with --config";
+            return Err(config_error(JSON_VARIABLE, why));
+        }
         self.named_file().or_else(|| self.environment.user_file()).ok_or_else(|| {
             let why = format!("this user has no home directory; name a file in {FILE_VARIABLE}");
             config_error("", why)
@@ -379,7 +403,7 @@ impl CellsBuilder {
     }
 
     fn parse(&self, text: &[u8], file: &Path) -> Result<FileEntries> {
-        let directory = file.parent().unwrap_or(Path::new(""));
+        let directory = Some(file.parent().unwrap_or(Path::new("")));
         let context = FileContext { directory, environment: &self.environment };
         FileEntries::parse(text, &context).map_err(|why| config_error(&file.to_string_lossy(), why))
     }
@@ -439,9 +463,26 @@ fn note_same_addresses(cells: &mut BTreeMap<CellName, CellConfig>) {
 }
 
 fn set_global_address(entries: &mut FileEntries, addrs: &str, local: &Local) -> Result<(), String> {
-    let global = CellConfig::new(CellName::global(), Address::parse(addrs, Path::new(""))?);
+    let global = CellConfig::new(CellName::global(), Address::parse(addrs)?);
     let cells = BTreeMap::from([(global_key(&entries.cells, local), global)]);
     entries.set_addresses(FileEntries { cells, ..FileEntries::default() })
+}
+
+/// Returns the reason `why` with `***` for the values that it quotes. Keys stay, and so does what was expected.
+///
+/// Unlike a file, a variable is often filled from a store of secrets.
+fn without_values(why: &str) -> String {
+    let (found, expected) = why.split_at(why.rfind("; expected ").unwrap_or(why.len()));
+    // A value may have quotes of its own, so everything from the first to the last one is hidden.
+    let mut quotes = found.match_indices('"').map(|(index, _)| found.split_at(index));
+    while let Some((before, rest)) = quotes.next() {
+        if !before.ends_with("key ") {
+            let after = rest.rsplit('"').next().unwrap_or_default();
+            return format!("{before}***{after}{expected}");
+        }
+        quotes.next();
+    }
+    why.into()
 }
 
 pub(super) fn config_error(place: &str, why: impl Into<String>) -> Error {

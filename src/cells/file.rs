@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::model::{
@@ -41,9 +41,29 @@ pub(crate) const MAX_SESSION_TIMEOUT: Duration = Duration::from_millis(i32::MAX 
 
 /// Where to find the files and variables that a configuration names.
 pub(super) struct FileContext<'a> {
-    /// The directory of relative file names.
-    pub(super) directory: &'a Path,
+    /// The directory of relative file names; `None` refuses them.
+    pub(super) directory: Option<&'a Path>,
     pub(super) environment: &'a Environment,
+}
+
+impl FileContext<'_> {
+    fn file(&self, name: impl AsRef<Path>) -> Result<PathBuf, String> {
+        match self.directory {
+            Some(directory) => Ok(directory.join(name)),
+            None if name.as_ref().is_absolute() => Ok(name.as_ref().into()),
+            None => {
+                Err("a file name is relative, but a variable has no directory; make it absolute"
+                    .into())
+            }
+        }
+    }
+
+    fn address(&self, value: ConfigValue) -> Result<Address, String> {
+        match Address::read(value)? {
+            Address::Memory(Some(name)) => Ok(Address::Memory(Some(self.file(name)?))),
+            address => Ok(address),
+        }
+    }
 }
 
 /// A valid setting with a secret, which may not be readable in this process.
@@ -161,7 +181,7 @@ impl FileEntries {
         let name = check_name(key)?;
         let cell = match value {
             ConfigValue::Text(_) | ConfigValue::Array(_) => {
-                CellConfig::new(name, Address::read(value, context.directory)?)
+                CellConfig::new(name, context.address(value)?)
             }
             ConfigValue::Object(fields) => read_cell(name, fields, context)?,
             other => return Err(format!("found {}; {EXPECTED_CELL}", other.describe())),
@@ -249,7 +269,7 @@ fn read_cell(
     for (key, value) in fields {
         match key.as_str() {
             "addrs" => {
-                let read = Address::read(value, context.directory);
+                let read = context.address(value);
                 address = Some(read.map_err(|why| format!("addrs: {why}"))?);
             }
             "root" => {
@@ -360,7 +380,7 @@ fn read_tls(value: ConfigValue, context: &FileContext<'_>) -> Result<Loaded<Opti
     for (name, value) in fields {
         let shown = display_key(&name);
         let text = |value| read_string(&format!("tls: {shown}"), value, "a string");
-        let file = |value| text(value).map(|text| context.directory.join(text));
+        let file = |value| context.file(text(value)?).map_err(|why| format!("tls: {shown}: {why}"));
         match name.as_str() {
             "ca" => tls.ca = Some(file(value)?),
             "cert" => tls.cert = Some(file(value)?),
@@ -400,7 +420,7 @@ fn read_password(
     let fields = if let ConfigValue::Object(fields) = &value { &fields[..] } else { &[] };
     match fields {
         [(source, ConfigValue::Text(file))] if source == "file" => {
-            Ok(Loaded::Read(StorePassword::File(context.directory.join(file))))
+            Ok(Loaded::Read(StorePassword::File(context.file(file)?)))
         }
         [(source, ConfigValue::Text(variable))] if source == "env" => {
             Ok(match secret::from_variable(variable, context.environment) {
@@ -500,7 +520,7 @@ fn read_auth(item: ConfigValue, context: &FileContext<'_>) -> Result<Loaded<Auth
     if principal.is_some() {
         return Err(format!("server_principal is for the scheme kerberos; {EXPECTED_AUTH}"));
     }
-    let file = file.map(|name| context.directory.join(name));
+    let file = file.map(|name| context.file(name)).transpose()?;
     let secret = match (&file, env) {
         (Some(file), None) => Secret::from_file(file),
         (None, Some(variable)) => secret::from_variable(&variable, context.environment),

@@ -150,6 +150,8 @@ impl Cells {
     ///
     /// * `ZK_CLIENT_CONFIG`: the configuration file. By default, `/etc/zookeeper/zk_client.json` is read, and
     ///   then the user's own `~/.config/zookeeper/zk_client.json`, whose keys override it.
+    /// * `ZK_CLIENT_CONFIG_JSON`: the configuration itself, in place of all files. Its file names must be absolute. It
+    ///   is an error if `ZK_CLIENT_CONFIG` is not empty either.
     /// * `XDG_CONFIG_HOME` and `HOME`, or `APPDATA` on Windows: where the user's own file is.
     /// * `ZK_CLIENT_LOCAL_CELL`: the local cell. The default is the longest configured cell with which the host name
     ///   starts, in whole words and numbers: `us-east-db1` is in `us-east` and `lwc01` in `lwc`, but `frank` is not in `fr`.
@@ -264,7 +266,8 @@ impl Cells {
 
     /// Whether a file was changed, created or deleted since this snapshot began to read it, or an unreadable secret has
     /// changed. Blocks.
-    pub(crate) fn is_outdated(&self) -> bool {
+    #[doc(hidden)] // For the gateway, which reloads more than its cells.
+    pub fn is_outdated(&self) -> bool {
         if self.0.stamps.iter().any(|(file, stamp)| Stamp::of(file) != *stamp) {
             return true;
         }

@@ -1,7 +1,7 @@
 //! Arguments and environment variables that give a child process the same cells.
 
 use super::Cells;
-use super::builder::{FILE_VARIABLE, config_error};
+use super::builder::{FILE_VARIABLE, JSON_VARIABLE, config_error};
 use super::local::LOCAL_CELL_VARIABLE;
 use crate::model::Result;
 
@@ -11,9 +11,10 @@ const SERVER_VARIABLE: &str = "ZK_SERVER";
 /// Arguments and environment variables that give a child process the same cells.
 ///
 /// [`env`](Self::env) alone is enough, for `zk` and for a program that calls [`Cells::from_env`]. The child must also
-/// inherit the environment of this process. The variables are `ZK_CLIENT_` and one of `CONFIG`, `LOCAL_CELL`,
-/// `GLOBAL_ADDRS`, `SESSION_TIMEOUT`, `MAX_REQUEST`, `ALLOW_READ_ONLY`, `FOLLOW_MEMBERS`, `LOCAL_SESSIONS` and `TUNNEL`.
-/// An inherited `ZK_SERVER` is emptied, because `zk` would use it instead of the cells.
+/// inherit the environment of this process. The variables are `ZK_CLIENT_` and one of `CONFIG`, `CONFIG_JSON`,
+/// `LOCAL_CELL`, `GLOBAL_ADDRS`, `SESSION_TIMEOUT`, `MAX_REQUEST`, `ALLOW_READ_ONLY`, `FOLLOW_MEMBERS`, `LOCAL_SESSIONS` and `TUNNEL`.
+/// Of the first two, the one that does not apply is emptied. An inherited `ZK_SERVER` is emptied, too,
+/// because `zk` would use it instead of the cells.
 ///
 /// ```
 /// use zkcells::Cells;
@@ -76,6 +77,10 @@ impl Cells {
         }
         if let Some(file) = settings.explicit_file() {
             child.env.push((FILE_VARIABLE.into(), file.to_string_lossy().into_owned()));
+            child.env.push((JSON_VARIABLE.into(), String::new()));
+        } else if let Some(text) = settings.json_variable() {
+            child.env.push((FILE_VARIABLE.into(), String::new()));
+            child.env.push((JSON_VARIABLE.into(), text.to_string_lossy().into_owned()));
         }
         child
             .env

@@ -22,6 +22,7 @@ mod rebase;
 pub(crate) mod receipt;
 pub(crate) mod root;
 pub(crate) mod scoped;
+pub(crate) mod spans;
 pub(crate) mod zk;
 
 /// Types for implementations of [`Conn`]: requests, replies, and the senders of watches and sessions.
@@ -82,6 +83,96 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// `Display` is nested, for example `meta(nyc=zk(127.0.0.1:2181))`, so that messages name the
 /// connection.
+///
+/// # A wrapper that limits the rate
+///
+/// A wrapper that delays calls must delay **all** of them, in their order. Recipes send a read right behind a write
+/// without waiting for its reply. If that read overtook the write, a lock would miss its own node, and fail.
+///
+/// ```
+/// use std::fmt;
+/// use std::sync::{Arc, Mutex};
+/// use std::time::Duration;
+/// use tokio::sync::{mpsc, oneshot};
+/// use tokio::time::{Instant, sleep_until};
+/// use zkcells::conn::plumbing::{Reply, Request};
+/// use zkcells::{Conn, Error, ErrorKind, MemoryConn, Pending, recipes::Lock};
+///
+/// type Job = (Instant, Box<dyn FnOnce() + Send>);
+///
+/// /// Forwards one call in each `period`.
+/// #[derive(Debug)]
+/// struct LimitedConn {
+///     inner: Arc<dyn Conn>,
+///     period: Duration,
+///     next_turn: Mutex<Instant>,
+///     jobs: mpsc::UnboundedSender<Job>,
+/// }
+///
+/// impl LimitedConn {
+///     fn new(inner: impl Conn, period: Duration) -> Self {
+///         let (jobs, mut queue) = mpsc::unbounded_channel::<Job>();
+///         // One task forwards all calls, so none overtakes another. It exits when the wrapper is dropped.
+///         tokio::spawn(async move {
+///             while let Some((turn, forward)) = queue.recv().await {
+///                 sleep_until(turn).await;
+///                 forward();
+///             }
+///         });
+///         LimitedConn { inner: Arc::new(inner), period, next_turn: Mutex::new(Instant::now()), jobs }
+///     }
+/// }
+///
+/// /// Returns the reply of a call that has yet to be forwarded.
+/// fn later<T: Send + 'static>(forwarded: oneshot::Receiver<Pending<T>>) -> Pending<T> {
+///     Pending::new(async move { forwarded.await.map_err(|_| Error::from(ErrorKind::Closed))?.await })
+/// }
+///
+/// impl Conn for LimitedConn {
+///     fn call(&self, request: Request) -> Pending<Reply> {
+///         let mut next_turn = self.next_turn.lock().unwrap();
+///         let turn = Instant::now().max(*next_turn);
+///         if turn - Instant::now() > request.deadline().remaining() {
+///             // The inner connection fails it unsent, and also stops the writes behind it. That bounds the queue.
+///             return self.inner.call(request.with_timeout(Duration::ZERO));
+///         }
+///         *next_turn = turn + self.period;
+///         let (sender, forwarded) = oneshot::channel();
+///         let inner = self.inner.clone();
+///         let forward = move || {
+///             if !sender.is_closed() {
+///                 drop(sender.send(inner.call(request)));
+///             }
+///         };
+///         // The call is queued before this returns, not when its reply is first polled.
+///         drop(self.jobs.send((turn, Box::new(forward))));
+///         later(forwarded)
+///     }
+///
+///     fn close(&self) -> Pending<()> {
+///         let (sender, forwarded) = oneshot::channel();
+///         let inner = self.inner.clone();
+///         drop(self.jobs.send((Instant::now(), Box::new(move || drop(sender.send(inner.close()))))));
+///         later(forwarded)
+///     }
+/// }
+///
+/// impl fmt::Display for LimitedConn {
+///     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+///         write!(f, "limited({})", self.inner)
+///     }
+/// }
+///
+/// # #[tokio::main(flavor = "current_thread", start_paused = true)] async fn main() -> zkcells::Result<()> {
+/// let conn = Arc::new(LimitedConn::new(MemoryConn::new(), Duration::from_millis(10)));
+/// let start = Instant::now();
+/// for _ in 0..30 {
+///     Lock::new(conn.clone(), "/app/lock").acquire().await?.release().await;
+/// }
+/// assert!(start.elapsed() > Duration::from_millis(600));
+/// conn.close().await
+/// # }
+/// ```
 #[diagnostic::on_unimplemented(
     note = "recipes and views keep their connection: pass `conn.clone()` or an `Arc`, not `&conn`"
 )]

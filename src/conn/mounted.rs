@@ -26,6 +26,9 @@ use crate::model::{Error, Hosts, IntoPath, Rebase, Reply, Request, Result, ZkPat
 /// caller's. Paths inside node data, and in the explanation of an error, are not changed. No path leads
 /// out of the subtree. [`close`](Conn::close) closes the inner connection, also for its other users.
 ///
+/// Recipes create their missing ancestors, but never the mounted node. So mount a record to put its lock, queue or PID
+/// node below it: a mistyped record is then not created, and a deleted one is not revived.
+///
 /// The mounted node must exist, or calls fail with [`NoCellRoot`](crate::ErrorKind::NoCellRoot). Create it with
 /// [`ensure_path`](crate::tree::ensure_path) on the inner connection. Below a mount of `/zk`
 /// itself, [views](crate::view) cannot follow a wildcard for the cell, and a search ends at the first cell that is down.

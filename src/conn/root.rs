@@ -96,6 +96,8 @@ impl Root {
         let mut exists = request.subrequest(Op::Exists(LeaveWatch::No), self.path.clone());
         // Other tasks wait for this probe, so it must not queue behind a scan.
         exists.scheduling = Scheduling::Single;
+        // A probe is kept, and its span would keep that of the caller open.
+        exists.needs_span = false;
         let reply = send(conn, request);
         let send_probe = || {
             let provenance = Provenance::default();
@@ -263,17 +265,15 @@ impl Root {
     /// Returns the result of a call that has got `reply` because the root is missing. `err` names the call.
     fn without_root(&self, reply: Result<Reply>, err: Error) -> Result<Reply> {
         let path = &self.path;
-        let why = match self.kind {
+        Err(match self.kind {
             // The ensemble is empty, so the cell really has no nodes.
             RootKind::Cell(_) => return reply,
-            RootKind::Mount => {
-                format!("the mounted node {path} is missing; check that path, or create it first")
-            }
-            RootKind::Chroot => {
-                format!("the chroot {path} is not on its servers; check the address")
-            }
-        };
-        Err(err.with_detail(why))
+            RootKind::Mount => err.of_mount().with_detail(format!(
+                "the mounted node {path} is missing; check that path, or create it first"
+            )),
+            RootKind::Chroot => err
+                .with_detail(format!("the chroot {path} is not on its servers; check the address")),
+        })
     }
 }
 

@@ -204,6 +204,8 @@ struct ErrorData {
     lacks_quorum: bool,
     /// Whether an outage has caused the `Timeout` of a wait, and not another client.
     is_wait_for_servers: bool,
+    /// Whether the missing root of a `NoCellRoot` is the node of a `MountedConn`.
+    is_of_mount: bool,
     cause: Option<Arc<dyn StdError + Send + Sync>>,
 }
 
@@ -219,6 +221,7 @@ impl Error {
             is_after_write: false,
             lacks_quorum: false,
             is_wait_for_servers: false,
+            is_of_mount: false,
             cause: None,
         }))
     }
@@ -393,6 +396,12 @@ impl Error {
         self.0.kind
     }
 
+    /// Makes a `NoCellRoot` speak of a node, because a mount is no cell.
+    pub(crate) fn of_mount(mut self) -> Self {
+        Arc::make_mut(&mut self.0).is_of_mount = true;
+        self
+    }
+
     /// The name of the operation, for example `get`, `create` or `multi`.
     pub fn op(&self) -> &'static str {
         self.0.op
@@ -446,7 +455,8 @@ impl fmt::Display for Error {
         if !path.is_empty() {
             write!(f, " {path}")?;
         }
-        write!(f, ": {kind}")?;
+        let is_mount_missing = self.0.is_of_mount && *kind == ErrorKind::NoCellRoot;
+        write!(f, ": {}", if is_mount_missing { ErrorKind::NoNode } else { *kind })?;
         match detail {
             Some(detail) => write!(f, ": {detail}"),
             None => Ok(()),

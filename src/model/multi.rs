@@ -203,7 +203,7 @@ impl Multi {
         self.push(path.into_path().map(|path| MultiOp::Check { path, version }))
     }
 
-    fn push(mut self, op: Result<MultiOp>) -> Self {
+    pub(crate) fn push(mut self, op: Result<MultiOp>) -> Self {
         let index = self.ops.len();
         match op {
             Ok(op) if self.error.is_none() => self.ops.push(op),
@@ -219,7 +219,8 @@ impl Multi {
     ///
     /// # Errors
     ///
-    /// `BadPath` for the first invalid path, or `BadArguments` if [`delete`](Self::delete) was given `/`, with its index.
+    /// `BadPath` for the first invalid path, or `BadArguments` if [`delete`](Self::delete) was given `/`, or
+    /// `BadData` for a typed value, with its index.
     pub fn into_ops(self) -> Result<Vec<MultiOp>> {
         match self.error {
             None => Ok(self.ops),

@@ -27,6 +27,11 @@ enum Scope {
     DirectUntil(Moment),
 }
 
+/// Whether the current task is one of this crate's own.
+pub(crate) fn is_own_task() -> bool {
+    matches!(SCOPE.try_with(|scope| *scope), Ok(Scope::Always(_)))
+}
+
 impl Origin {
     /// The origin of a request that is created now.
     pub(crate) fn current() -> Origin {

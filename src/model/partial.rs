@@ -36,6 +36,23 @@ impl<T> Partial<T> {
     }
 }
 
+impl<T> Partial<(ZkPath, T)> {
+    /// Converts each value. One that `convert` refuses becomes a failed part.
+    pub(crate) fn try_map<U>(
+        self,
+        mut convert: impl FnMut(&ZkPath, T) -> Result<U>,
+    ) -> Partial<(ZkPath, U)> {
+        let mut converted = Partial { found: Vec::new(), failed: self.failed };
+        for (path, value) in self.found {
+            match convert(&path, value) {
+                Ok(value) => converted.found.push((path, value)),
+                Err(error) => converted.failed.push(Failed { prefix: path, error }),
+            }
+        }
+        converted
+    }
+}
+
 impl<T> Default for Partial<T> {
     fn default() -> Self {
         Partial { found: Vec::new(), failed: Vec::new() }
@@ -46,7 +63,7 @@ impl<T> Default for Partial<T> {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Failed {
-    /// The top of this part: `/zk/nyc` for a cell, or the path of a node that denied access.
+    /// The top of this part: `/zk/nyc` for a cell, or the path of a node that denied access or does not decode.
     ///
     /// If a wildcard search loses its connection outside the cells, this is the part of the pattern before its first
     /// wildcard: `/app` for `/app/*/config`.

@@ -76,6 +76,8 @@ pub struct Request {
     pub(crate) is_idempotent: bool,
     /// Whether it deletes the node of a guard, or lists the nodes that a closed cell must delete.
     pub(crate) is_release: bool,
+    /// Cleared by the first connection that makes a span for it, and for a request that may outlive its call.
+    pub(crate) needs_span: bool,
     /// The lease under which this write is made. Once that is [lost](Lease::lapse), the write is not sent again.
     pub(crate) lease: Option<Arc<Lease>>,
     pub(crate) caller: Caller,
@@ -494,6 +496,7 @@ impl Request {
             is_reorderable: false,
             is_idempotent: false,
             is_release: false,
+            needs_span: true,
             lease: None,
             caller: Caller::current(),
             origin: Origin::current(),

@@ -97,6 +97,25 @@ impl Lock {
         self
     }
 
+    /// Stores `info` in this client's nodes, such as the reason for the hold. It is a field of their
+    /// [`Owner`](super::Owner), and `zk who` shows it.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::recipes::{Lock, Owner};
+    /// use zkcells::{ConnExt, MemoryConn};
+    /// let conn = MemoryConn::new();
+    /// let guard = Lock::new(conn.clone(), "/app/shard").with_info("backup").acquire().await?;
+    /// let owner = Owner::parse(&conn.get(guard.path()).await?.data).unwrap();
+    /// assert_eq!(owner.info.as_deref(), Some("backup"));
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn with_info(mut self, info: impl Into<String>) -> Self {
+        self.queue.info = Some(info.into());
+        self
+    }
+
     /// Waits for the lock. Use [`Wait`] to set a timeout.
     ///
     /// If the session ends during the wait, the wait continues in a new session, at the end of the queue.

@@ -134,6 +134,7 @@ mod semaphore_arrival;
 mod semaphore_layout;
 mod semaphore_state;
 mod shard_lock;
+mod typed_multi;
 mod typed_node;
 mod unknown_fields;
 mod unwritten;
@@ -159,5 +160,7 @@ pub use rw_lock::{RwLock, WriteGuard};
 pub use semaphore::Semaphore;
 pub use semaphore_state::{PermitContender, SemaphoreState};
 pub use shard_lock::{Shard, ShardContender, ShardGuard, ShardLock};
-pub use typed_node::{LiveValue, TypedNode, Versioned};
+pub use typed_node::{LiveValue, TypedNode};
 pub use wait_for::wait_for;
+
+pub use crate::model::Versioned;

@@ -108,6 +108,25 @@ impl RwLock {
         self
     }
 
+    /// Stores `info` in this client's nodes, such as the reason for the hold. It is a field of their
+    /// [`Owner`], and `zk who` shows it.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::recipes::{RwLock, Owner};
+    /// use zkcells::{ConnExt, MemoryConn};
+    /// let conn = MemoryConn::new();
+    /// let guard = RwLock::new(conn.clone(), "/app/shard").with_info("backup").read().await?;
+    /// let owner = Owner::parse(&conn.get(guard.path()).await?.data).unwrap();
+    /// assert_eq!(owner.info.as_deref(), Some("backup"));
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn with_info(mut self, info: impl Into<String>) -> Self {
+        self.queue.info = Some(info.into());
+        self
+    }
+
     /// Waits for a shared lock, until no writer is ahead. Use [`Wait`] to set a timeout.
     ///
     /// ```
@@ -171,7 +190,7 @@ impl RwLock {
         let this = self.clone();
         Wait::new("write", &self.queue.dir, async move |limit| {
             let guard = this.queue.acquire(&limit).await?;
-            Ok(WriteGuard { guard, acl: this.queue.acl.clone() })
+            Ok(WriteGuard { guard, acl: this.queue.acl.clone(), info: this.queue.info.clone() })
         })
     }
 
@@ -219,6 +238,7 @@ impl RwLock {
 pub struct WriteGuard {
     guard: Guard,
     acl: Vec<Acl>,
+    info: Option<String>,
 }
 
 impl WriteGuard {
@@ -239,7 +259,7 @@ impl WriteGuard {
     /// Dropping the future releases in the background.
     pub async fn downgrade(self) -> Result<Guard> {
         const OP: &str = "downgrade";
-        let WriteGuard { guard, acl } = self;
+        let WriteGuard { guard, acl, info } = self;
         let (writer, mut own_node) = guard.into_parts();
         let path = writer.path();
         let session = writer.session();
@@ -255,7 +275,7 @@ impl WriteGuard {
         let id = node_names::random_id_for(parsed.names);
         let stem = node_names::stem(parsed.names, LockRole::Reader, &id).ok_or_else(unexpected)?;
         let reader = dir.child(&format!("{stem}{:010}", parsed.sequence));
-        let owner = Owner { granted: token.zxid(), ..Owner::here(&id) };
+        let owner = Owner { granted: token.zxid(), info, ..Owner::here(&id) };
         let options = CreateOptions::from(Mode::Ephemeral).with_acl(acl).with_id(id.as_str());
         let exchange =
             Multi::new().delete(path, Version::Any).create(&reader, owner.to_json(), options);

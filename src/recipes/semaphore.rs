@@ -163,6 +163,25 @@ impl Semaphore {
         self
     }
 
+    /// Stores `info` in this client's nodes, such as the reason for the hold. It is a field of their
+    /// [`Owner`], and `zk who` shows it.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::recipes::{Semaphore, Owner};
+    /// use zkcells::{ConnExt, MemoryConn};
+    /// let conn = MemoryConn::new();
+    /// let guard = Semaphore::new(conn.clone(), "/app/shard", 2).with_info("backup").acquire().await?;
+    /// let owner = Owner::parse(&conn.get(guard.path()).await?.data).unwrap();
+    /// assert_eq!(owner.info.as_deref(), Some("backup"));
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn with_info(mut self, info: impl Into<String>) -> Self {
+        self.queue.info = Some(info.into());
+        self
+    }
+
     /// Waits for one permit. Use [`Wait`] to set a timeout.
     ///
     /// If the session ends during the wait, the wait continues in a new session, at the end of the queue.
@@ -314,8 +333,14 @@ impl Semaphore {
         let stem = |id: &str| Ok(PermitName::stem(count, id));
         let entered = self.queue.enter_as(wait, stem, |conn| Arrival::read(conn, &wait.path));
         let (waiter, read, _) = entered.await?;
-        let mut contender =
-            PermitWaiter { waiter, count, own_limit: self.limit, owner: None, is_marked: false };
+        let mut contender = PermitWaiter {
+            waiter,
+            count,
+            own_limit: self.limit,
+            info: self.queue.info.clone(),
+            owner: None,
+            is_marked: false,
+        };
         let admitted = match semaphore_arrival::check(&contender.waiter, self.limit, read).await {
             Ok(found) => {
                 self.warn_if_different(&wait.path, &found.node);
@@ -372,6 +397,7 @@ struct PermitWaiter {
     count: u32,
     /// The limit that was given to `Semaphore::new`.
     own_limit: u32,
+    info: Option<String>,
     /// Set when the first mark is sent. From then on the mark must be removed before the grant.
     owner: Option<Owner>,
     /// Whether the node certainly has the mark.
@@ -543,7 +569,10 @@ impl PermitWaiter {
         if self.is_marked {
             return Ok(());
         }
-        let owner = self.owner.get_or_insert_with(|| Owner::here("")).clone();
+        let owner = self
+            .owner
+            .get_or_insert_with(|| Owner { info: self.info.clone(), ..Owner::here("") })
+            .clone();
         let data = PermitRecord { owner, waits: true }.to_json();
         match self.waiter.conn.set(&self.waiter.path, data, Version::Any).await {
             Ok(_) => {}

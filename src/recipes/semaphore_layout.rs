@@ -18,8 +18,8 @@ use super::common::unknown::unknown_contenders;
 use super::common::watched_read::{self, Hint, wait_for_change};
 use super::common::{
     ContenderQueue, GrantRecord, Guard, Json, KnownName, Layout, LockMode, LockRole, NameChoice,
-    Owner, Token, WaitLimit, Waiter, check_writable, directory, explain_loss, foreign_data,
-    loss_error, random_id,
+    Token, WaitLimit, Waiter, check_writable, directory, explain_loss, foreign_data, loss_error,
+    random_id,
 };
 use super::semaphore::Semaphore;
 use crate::conn::engine::owned_node::OwnedNode;
@@ -315,7 +315,7 @@ impl Semaphore {
         // The count is valid only while this client holds the mutex.
         let steps = Multi::new().check(mutex.path(), Version::Any).create(
             wait.path.child(&id),
-            Owner::here(&id).to_json(),
+            self.queue.node_data(&id),
             options,
         );
         match Waiter::new(conn, session, wait, OwnedNode::create_last(conn, session, steps)).await {

@@ -24,7 +24,7 @@ use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     Acl, BoxError, CreateOptions, Error, ErrorKind, IntoPath, Mode, Node, Result, Stat, Version,
-    ZkPath, if_exists,
+    Versioned, ZkPath, if_exists,
 };
 use crate::recipes::common::{
     Latest, Turns, Wait, WaitLimit, directory, if_readable, json, retry_after_expiry,
@@ -114,16 +114,6 @@ pub struct TypedNode<T> {
     turns: Arc<Turns>,
 }
 
-/// A value, with the stat that its node had.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Versioned<T> {
-    /// The value.
-    pub value: T,
-    /// The stat, for [`TypedNode::compare_and_set`].
-    pub stat: Stat,
-}
-
 impl<T> TypedNode<T> {
     /// The node at `path`. No request is sent.
     pub fn new(conn: impl Conn, path: impl IntoPath) -> Self {
@@ -172,7 +162,7 @@ impl<T: DeserializeOwned> TypedNode<T> {
     /// `BadData` if the data is not a valid `T`. Otherwise the errors of `get`, such as `NoNode`.
     pub async fn get(&self) -> Result<Versioned<T>> {
         let Node { data, stat } = self.conn.get(self.path("get")?).await?;
-        Ok(Versioned { value: self.decode("get", &data)?, stat })
+        Ok(Versioned { value: self.decode("get", &data)?, stat, data })
     }
 
     /// Reads the value, and keeps it up to date in the background.
@@ -344,7 +334,7 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
             }
             let Some(node) = node else { return Ok(data.clone()) };
             let Some(old) = json::parse::<T>(&node.data) else { return Ok(data.clone()) };
-            self.with_unknown_fields(OP, node, serde_json::to_vec(&old).ok(), &data)
+            unknown_fields::keep::<T>(OP, path, &node.data, serde_json::to_vec(&old).ok(), &data)
         })
         .await
     }
@@ -390,12 +380,12 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
             let new = compute(old).map_err(|err| Error::of_caller(OP, path, err))?;
             data = self.encode(OP, &new)?;
             if let Some(node) = node {
-                data = self.with_unknown_fields(OP, node, old_data, &data)?;
+                data = unknown_fields::keep::<T>(OP, path, &node.data, old_data, &data)?;
             }
             Ok(data.clone())
         });
         let stat = written.await?;
-        Ok(Versioned { value: self.decode(OP, &data)?, stat })
+        Ok(Versioned { value: self.decode(OP, &data)?, stat, data: data.into() })
     }
 
     /// Whether a plain set could put a private value into an open node of a lock. Costs a request only with `with_acl`.
@@ -410,21 +400,6 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
             }
             found => Ok(found == Some(None)),
         }
-    }
-
-    /// Returns `new` with the unknown fields of `node`. `old` is the JSON of its value, if that has a JSON form.
-    fn with_unknown_fields(
-        &self,
-        op: &'static str,
-        node: &Node,
-        old: Option<Vec<u8>>,
-        new: &[u8],
-    ) -> Result<Vec<u8>> {
-        let path = self.path(op)?;
-        let failed = |why: String| Error::new(op, path, ErrorKind::BadData).with_detail(why);
-        let stored = zkcells_text::decode(&node.data).map_err(|err| failed(err.into()))?;
-        unknown_fields::merge::<T>(stored.as_bytes(), old.as_deref().unwrap_or(new), new)
-            .map_err(|why| failed(why.to_string()))
     }
 
     /// Writes the result of `compute` with `retry_change`, queued in `turns` if given. Creates missing ancestors.

@@ -22,6 +22,8 @@ use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 use zkcells_text::json::Members;
 
+use crate::model::{Error, ErrorKind, ZkPath};
+
 /// The depth below which values count as text. Serde decodes no deeper, except into a `RawValue`.
 const MAX_DEPTH: usize = 128;
 /// How many bytes may be decoded to tell unknown fields from other spellings of known ones.
@@ -33,7 +35,7 @@ const MISFIT: &str = r#"[[{"":[null]}]]"#;
 
 /// Why the unknown fields cannot be kept.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum MergeError {
+enum MergeError {
     #[error(
         "an element of an array has fields that this type does not know, and would lose them by being replaced or \
          edited; add them to the type, or discard them by removing the element in an update of its own"
@@ -47,8 +49,23 @@ pub(super) enum MergeError {
     TooManySpellings,
 }
 
-/// Returns the JSON `new` with the unknown fields of `stored`. `old` is the JSON of the `T` that `stored` decodes to.
-pub(super) fn merge<T: Serialize + DeserializeOwned>(
+/// Returns the JSON `new` with the unknown fields of `stored`, or a `BadData` error of `op` on `path`.
+///
+/// `old` is the JSON of the `T` that `stored` decodes to, if that has a JSON form.
+pub(super) fn keep<T: Serialize + DeserializeOwned>(
+    op: &'static str,
+    path: &ZkPath,
+    stored: &[u8],
+    old: Option<Vec<u8>>,
+    new: &[u8],
+) -> Result<Vec<u8>, Error> {
+    let failed = |why: String| Error::new(op, path, ErrorKind::BadData).with_detail(why);
+    let stored = zkcells_text::decode(stored).map_err(|err| failed(err.into()))?;
+    merge::<T>(stored.as_bytes(), old.as_deref().unwrap_or(new), new)
+        .map_err(|why| failed(why.to_string()))
+}
+
+fn merge<T: Serialize + DeserializeOwned>(
     stored: &[u8],
     old: &[u8],
     new: &[u8],

@@ -2,7 +2,7 @@
 //!
 //! A [`TreeView`] has all nodes of a subtree in memory. Reading them needs no request. [`watch`]
 //! returns a [`WildcardView`] of the nodes that match a pattern, such as `/zk/*/vt/tablets/*`, while cells are added,
-//! removed, or cannot be reached.
+//! removed, or cannot be reached. [`watch_json`] also decodes them.
 //!
 //! Both report [`Change`]s. Applied to an empty map, these give the current nodes, and then each
 //! difference. A cell that cannot be reached keeps its nodes: they are not reported as deleted.
@@ -68,6 +68,7 @@
 mod changes;
 mod checks;
 mod filter;
+mod json_view;
 mod mirror;
 mod nodes;
 mod options;
@@ -77,6 +78,7 @@ mod tree_view;
 mod watch;
 
 pub use changes::{Change, State};
+pub use json_view::{JsonView, watch_json};
 pub use nodes::Snapshot;
 pub use options::ViewOptions;
 pub use tree_view::TreeView;

@@ -12,7 +12,8 @@
 //! | `{a,b*}` | a name that matches `a` or `b*` |
 //!
 //! Wildcards do not match a `/`. `**` and `[!a]` are errors. [`resolve`] returns the matching paths, and [`read`]
-//! adds their data. In `/zk/*/app`, the star stands for all known cells. [`escape`] returns the pattern that matches
+//! adds their data, or [`read_json`] their values. In `/zk/*/app`, the star stands for all known cells.
+//! [`escape`] returns the pattern that matches
 //! only a given path.
 //!
 //! A range such as `{1..3}` is an error, too: write `{1,2,3}`, or `\{1..3}` for a name with these characters. In braces
@@ -38,4 +39,4 @@ mod syntax;
 
 pub use escape::escape;
 pub use pattern::{IntoPattern, Pattern};
-pub use resolve::{read, resolve, resolve_all};
+pub use resolve::{read, read_json, resolve, resolve_all};

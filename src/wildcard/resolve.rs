@@ -4,11 +4,13 @@ use std::collections::{HashMap, HashSet};
 use std::future::Future;
 
 use futures::stream::{self, StreamExt};
+use serde::de::DeserializeOwned;
 
 use super::pattern::{Component, IntoPattern, Pattern};
 use crate::conn::Conn;
 use crate::model::{
-    Error, ErrorKind, Failed, Node, Partial, Read, ReadReply, Request, Result, Scheduling, ZkPath,
+    Error, ErrorKind, Failed, Node, Partial, Read, ReadReply, Request, Result, Scheduling,
+    Versioned, ZkPath,
 };
 use crate::runtime::join::join_all;
 use crate::tree::read::{Window, send_batch};
@@ -155,6 +157,34 @@ pub fn read(
         let Resolved { nodes, failed, .. } = search_patterns(conn, &patterns, Goal::Nodes).await?;
         Ok(Partial { found: nodes, failed })
     }
+}
+
+/// Like [`read`], but decodes each node from JSON. A node that is no `T` is listed as failed, with `BadData`.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// let conn = zkcells::MemoryEnsemble::from_json(r#"{"/ports/web": 80, "/ports/db": "?"}"#)?.connect();
+/// let ports = zkcells::wildcard::read_json::<u16>(&conn, "/ports/*").await?;
+/// assert_eq!(ports.found[0].1.value, 80);
+/// assert_eq!(ports.failed[0].prefix, "/ports/db");
+/// # Ok(()) }
+/// ```
+///
+/// To keep the values up to date, use [`view::watch_json`](crate::view::watch_json).
+///
+/// # Errors
+///
+/// The errors of [`resolve`].
+///
+/// # Cancel safety
+///
+/// It writes nothing and sets no watch, so the future can be dropped at any time.
+pub fn read_json<T: DeserializeOwned>(
+    conn: &dyn Conn,
+    pattern: impl IntoPattern,
+) -> impl Future<Output = Result<Partial<(ZkPath, Versioned<T>)>>> + Send {
+    let nodes = read(conn, pattern);
+    async move { Ok(nodes.await?.try_map(|path, node| Versioned::decode("read", path, node))) }
 }
 
 /// Searches for all `patterns`. Fails if cells were asked and none has replied.

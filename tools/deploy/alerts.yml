@@ -130,3 +130,25 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires within a week; its log shows failed reloads."
+
+  # For services that use the library, and for mirrors. Gateways have ZkcellsCellDown.
+  - name: zkcells-clients
+    rules:
+      - alert: ZkcellsClientDisconnected
+        expr: zkcells_sessions_disconnected{job!="zkcells"} > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is not connected to the cell {{ $labels.cell }}."
+
+      - alert: ZkcellsSessionExpired
+        expr: increase(zkcells_sessions_expired_total[10m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "A session of {{ $labels.instance }} in {{ $labels.cell }} has expired."
+
+      - alert: ZkcellsGuardLost
+        expr: increase(zkcells_guards_lost_total[10m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has lost a lock or another guard in {{ $labels.cell }}; its log has the path."

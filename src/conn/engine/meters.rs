@@ -13,10 +13,12 @@ use crate::model::{ErrorKind, Result};
 
 /// The meters of one connection.
 pub(crate) struct Meters {
-    pub(super) cell: String,
+    pub(crate) cell: String,
     pub(crate) connected: Gauge,
     pub(crate) disconnected: Gauge,
     pub(crate) opened: Counter,
+    pub(crate) expired: Counter,
+    pub(crate) lost_guards: Counter,
     pub(crate) watches: WatchGauge,
     /// Keyed by operation, created with the first reply.
     by_op: Mutex<BTreeMap<&'static str, OpMeters>>,
@@ -40,13 +42,17 @@ impl Meters {
             contain(|| metrics::gauge!(name, "cell" => cell.to_string()))
                 .unwrap_or_else(Gauge::noop)
         };
-        let opened =
-            || metrics::counter!("zkcells_sessions_opened_total", "cell" => cell.to_string());
+        let counter = |name: &'static str| {
+            contain(|| metrics::counter!(name, "cell" => cell.to_string()))
+                .unwrap_or_else(Counter::noop)
+        };
         Meters {
             cell: cell.to_string(),
             connected: gauge("zkcells_sessions_connected"),
             disconnected: gauge("zkcells_sessions_disconnected"),
-            opened: contain(opened).unwrap_or_else(Counter::noop),
+            opened: counter("zkcells_sessions_opened_total"),
+            expired: counter("zkcells_sessions_expired_total"),
+            lost_guards: counter("zkcells_guards_lost_total"),
             watches: WatchGauge(gauge("zkcells_watches")),
             by_op: Mutex::default(),
         }
@@ -132,8 +138,13 @@ impl Drop for ActiveWatch {
 fn describe() {
     use metrics::{describe_counter as counter, describe_gauge as gauge};
     gauge!("zkcells_sessions_connected", "connected sessions");
-    gauge!("zkcells_sessions_disconnected", "disconnected sessions");
+    gauge!("zkcells_sessions_disconnected", "sessions that are disconnected, or are being opened");
     counter!("zkcells_sessions_opened_total", "sessions opened");
+    counter!("zkcells_sessions_expired_total", "sessions that the servers have expired");
+    counter!(
+        "zkcells_guards_lost_total",
+        "locks, leaderships and other leases that were lost while they were held"
+    );
     gauge!("zkcells_watches", "active watches");
     counter!("zkcells_operations_ok_total", "operations that succeeded");
     counter!("zkcells_operations_refused_total", "operations that a server rejected");

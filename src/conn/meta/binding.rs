@@ -12,6 +12,7 @@ use futures::channel::oneshot;
 use parking_lot::Mutex;
 
 use crate::cells::CellConfig;
+use crate::conn::spans::in_call_span;
 use crate::conn::{Conn, Pending};
 use crate::model::{CellName, Error, ErrorKind, Op, Rebase, Reply, Request, Watch, WatchEnd};
 
@@ -100,7 +101,8 @@ impl Conn for BoundConn {
             || matches!(op, Op::WatchTree | Op::Session)
             || (request.session.is_some() && !op.is_write());
         let name = op.name();
-        let reply = self.inner.call(request);
+        let reply =
+            in_call_span(self.binding.cell.as_str(), request, |request| self.inner.call(request));
         if !follows_session {
             return reply;
         }

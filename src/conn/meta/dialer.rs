@@ -2,17 +2,18 @@
 //!
 //! `CellDialer` is the default. It supports ZooKeeper servers and in-memory ensembles.
 
+use std::any::Any;
 use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::cells::{Address, CellConfig};
-use crate::conn::memory::MemoryEnsemble;
+use crate::conn::memory::{MemoryConn, MemoryEnsemble};
 use crate::conn::options::SessionOptions;
 use crate::conn::zk::ZkConn;
 use crate::conn::zk::shared_session::SharedSessions;
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Error, ErrorKind, Result, Version, ZkPath};
+use crate::model::{CellState, Error, ErrorKind, Result, Version, ZkPath};
 
 /// Creates the connections to cells.
 pub trait Dialer: Debug + Send + Sync + 'static {
@@ -23,18 +24,29 @@ pub trait Dialer: Debug + Send + Sync + 'static {
 }
 
 /// A connection to a cell, which may be able to move to another address.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct CellConnection {
     conn: Arc<dyn Conn>,
-    /// The same connection, if it can move.
-    movable: Option<ZkConn>,
+    /// The same connection, for its type.
+    typed: Arc<dyn Any + Send + Sync>,
+    is_movable: bool,
 }
 
 impl CellConnection {
     /// A connection that cannot move. If the address of the cell changes, a new connection is
     /// created.
     pub fn new(conn: impl Conn) -> Self {
-        CellConnection { conn: Arc::new(conn), movable: None }
+        let conn = Arc::new(conn);
+        CellConnection { typed: conn.clone(), conn, is_movable: false }
+    }
+
+    pub(crate) fn state(&self) -> CellState {
+        let of_memory = || self.typed.downcast_ref().map(MemoryConn::state);
+        self.typed
+            .downcast_ref()
+            .map(ZkConn::state)
+            .or_else(of_memory)
+            .unwrap_or(CellState::Unknown)
     }
 
     pub(crate) fn conn(&self) -> &Arc<dyn Conn> {
@@ -43,8 +55,8 @@ impl CellConnection {
 
     /// Moves the connection to the address of `cell`. Returns `false` if that is not possible.
     pub(crate) fn change_address(&self, cell: &CellConfig) -> bool {
-        match (&self.movable, &cell.address) {
-            (Some(conn), Address::Zk(hosts)) => conn.move_to(hosts.clone()),
+        match (self.typed.downcast_ref::<ZkConn>(), &cell.address) {
+            (Some(conn), Address::Zk(hosts)) if self.is_movable => conn.move_to(hosts.clone()),
             _ => false,
         }
     }
@@ -66,23 +78,24 @@ impl Dialer for CellDialer {
     fn dial(&self, cell: &CellConfig) -> Result<CellConnection> {
         match &cell.address {
             // A read port serves a session's requests in order, so in a shared session one cell could delay another.
-            _ if cell.is_read_server => dial_unshared(cell, None).map(CellConnection::new),
+            _ if cell.is_read_server => dial_unshared(cell, None),
             Address::Zk(hosts) => self
                 .sessions
                 .conn(hosts, cell.mount().to(), cell.session_options(self.give_up_after))
-                .map(|conn| CellConnection { conn: Arc::new(conn.clone()), movable: Some(conn) }),
+                .map(|conn| CellConnection { is_movable: true, ..CellConnection::new(conn) }),
             Address::Memory(_) => in_memory(cell),
         }
     }
 }
 
 /// Connects to the address of `cell`, with a session that no other cell shares.
-fn dial_unshared(cell: &CellConfig, give_up_after: Option<Duration>) -> Result<Arc<dyn Conn>> {
+fn dial_unshared(cell: &CellConfig, give_up_after: Option<Duration>) -> Result<CellConnection> {
     match &cell.address {
         Address::Zk(hosts) => {
-            Ok(Arc::new(ZkConn::from_hosts(hosts.clone(), cell.session_options(give_up_after))?))
+            ZkConn::from_hosts(hosts.clone(), cell.session_options(give_up_after))
+                .map(CellConnection::new)
         }
-        Address::Memory(_) => Ok(in_memory(cell)?.conn),
+        Address::Memory(_) => in_memory(cell),
     }
 }
 
@@ -134,7 +147,7 @@ impl CellConfig {
     ///
     /// The errors of creating a [`ZkConn`], or of [`MemoryEnsemble::load`].
     pub fn connect_to_ensemble(&self) -> Result<Arc<dyn Conn>> {
-        dial_unshared(self, Some(Duration::ZERO))
+        Ok(dial_unshared(self, Some(Duration::ZERO))?.conn)
     }
 
     /// Connects to the servers of the cell without a chroot. Also returns the root of the cell on those servers.
@@ -151,7 +164,7 @@ impl CellConfig {
             Address::Zk(hosts) => (Address::Zk(hosts.without_chroot()), hosts.on_servers(&top)),
             Address::Memory(_) => (self.address.clone(), top),
         };
-        Ok((dial_unshared(&CellConfig { address, ..self.clone() }, give_up_after)?, top))
+        Ok((dial_unshared(&CellConfig { address, ..self.clone() }, give_up_after)?.conn, top))
     }
 
     /// Returns the ensemble of a cell with the address `memory:` or `memory:<file>`. Its connections share it.

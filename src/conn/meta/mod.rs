@@ -9,12 +9,14 @@ mod read_server;
 mod reload;
 mod root_check;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
 use super::{Conn, Pending};
 use crate::cells::Cells;
-use crate::model::{Error, ErrorKind, Op, Reply, Request, Result, ZkPath};
+use crate::model::{CellName, CellState, Error, ErrorKind, Op, Reply, Request, Result, ZkPath};
+use dialer::CellConnection;
 use pool::{CellRoute, ConnCache};
 
 /// One tree over all cells.
@@ -138,13 +140,30 @@ impl MetaConn {
     /// `UnknownCell`; `Config` if the cell has an [unreadable secret](crate::cells#unreadable-secrets); `BadArguments`
     /// if it has a connection already; `Closed`. In a tree of read servers, `conn` stands for the cell's read server.
     pub fn with_conn(self, cell: &str, conn: impl Conn) -> Result<Self> {
-        self.0.cache.supply(cell, Arc::new(conn))?;
+        self.0.cache.supply(cell, CellConnection::new(conn))?;
         Ok(self)
     }
 
     /// The current cells.
     pub fn cells(&self) -> Cells {
         self.0.cache.cells()
+    }
+
+    /// Returns the state of each cell at once, for a readiness probe. It does no I/O, and dials no cell.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::{CellState, Cells, ConnExt, MetaConn};
+    /// let conn = MetaConn::new(Cells::builder().cell("nyc", "memory:").cell("sjc", "memory:").build()?);
+    /// conn.exists("/zk/nyc").await?;
+    /// assert!(conn.states().into_values().eq([CellState::Connected, CellState::Unused]));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// A closed connection shows at once, and silent servers within two fifths of the session timeout. A cell without a
+    /// session is dialled only while a call waits for it, so keep a view or a PID node in each cell that the probe needs.
+    pub fn states(&self) -> BTreeMap<CellName, CellState> {
+        self.0.cache.states()
     }
 
     fn route(&self, path: &ZkPath) -> Result<Arc<CellRoute>> {

@@ -26,7 +26,7 @@ use super::root_check::RootCheck;
 use crate::cells::{CellConfig, Cells};
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, Pending};
-use crate::model::{CellName, Error, ErrorKind, Rebase, Reply, Request, Result};
+use crate::model::{CellName, CellState, Error, ErrorKind, Rebase, Reply, Request, Result};
 use crate::runtime::join::join_all;
 
 /// A connection pool: one connection per cell, shared by aliases such as `local`.
@@ -76,7 +76,7 @@ struct PoolState {
     /// Keyed by the name that callers use. Cleared when a connection is outdated.
     routes: HashMap<Box<str>, Arc<CellRoute>>,
     /// Connections that the user has supplied in place of an address.
-    supplied: HashMap<CellName, Arc<dyn Conn>>,
+    supplied: HashMap<CellName, CellConnection>,
 }
 
 /// The connection to a cell under one of its names, with the path mapping for that name.
@@ -140,6 +140,18 @@ impl ConnCache {
         self.0.state.lock().slots.is_none()
     }
 
+    pub(super) fn states(&self) -> BTreeMap<CellName, CellState> {
+        let state = self.0.state.lock();
+        let state_of = |name: &CellName| match state.slots.as_ref().map(|slots| slots.get(name)) {
+            None => CellState::Closed,
+            Some(Some(slot)) => slot.dialled.state(),
+            Some(None) if (state.config_of)(&state.cells, name).is_err() => CellState::Disconnected,
+            Some(None) => CellState::Unused,
+        };
+        let cells = state.cells.listed().into_iter();
+        cells.map(|name| (name.clone(), state_of(&name))).collect()
+    }
+
     /// Replies to a request for the virtual node `/zk`.
     pub(super) fn read_cell_list(&self, request: &Request) -> Result<Reply> {
         let state = &mut *self.0.state.lock();
@@ -150,7 +162,7 @@ impl ConnCache {
     }
 
     /// Uses `conn` for the cell `name`, in place of its address.
-    pub(super) fn supply(&self, name: &str, conn: Arc<dyn Conn>) -> Result<()> {
+    pub(super) fn supply(&self, name: &str, conn: CellConnection) -> Result<()> {
         let state = &mut *self.0.state.lock();
         let cell = (state.config_of)(&state.cells, &CellName::new(name)?)?;
         let Some(slots) = state.slots.as_mut() else {
@@ -163,7 +175,7 @@ impl ConnCache {
             ));
         };
         state.supplied.insert(cell.name.clone(), conn.clone());
-        place.insert(Slot::new(cell, CellConnection::new(conn)));
+        place.insert(Slot::new(cell, conn));
         Ok(())
     }
 
@@ -351,7 +363,7 @@ impl Pool {
             Entry::Vacant(place) => {
                 let dialled = match state.supplied.get(&name) {
                     // The supplied connection was closed. It is used anyway, so that a test never reaches real servers.
-                    Some(conn) => CellConnection::new(conn.clone()),
+                    Some(conn) => conn.clone(),
                     None => self.dialer.dial(&cell)?,
                 };
                 place.insert(Slot::new(cell, dialled))

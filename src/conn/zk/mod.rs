@@ -33,10 +33,11 @@ use super::engine::meters::Meters;
 use crate::cells::check_timeout;
 use crate::conn::mounted::Chroot;
 use crate::conn::options::SessionOptions;
+use crate::conn::spans::in_call_span;
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{
-    Acl, Error, ErrorKind, Hosts, Op, Reply, Request, Result, WriteOrder, largest_request,
-    paused_clock,
+    Acl, CellState, Error, ErrorKind, Hosts, Op, Reply, Request, Result, WriteOrder,
+    largest_request, paused_clock,
 };
 use crate::runtime::background::check_not_forked;
 use crate::runtime::sessions;
@@ -180,6 +181,7 @@ pub struct ZkConn {
     /// Each cell of a shared session has its own order.
     order: WriteOrder,
     directories: Arc<DirectoryRemover>,
+    state: Arc<Mutex<CellState>>,
     /// This cell's membership in a shared session; `None` if the connection has its own session.
     member: Option<Arc<CellMembership>>,
 }
@@ -225,6 +227,7 @@ impl ZkConn {
         let (queue, commands) = CallQueue::new(meters.clone());
         let reads = ReadLimits::new(&options);
         let report = SessionReporter::new(cell, meters);
+        let state = report.state();
         let driver = Driver::new(hosts.clone(), lookup, options, reads.clone(), report);
         sessions::spawn(driver.run(commands))
             .map_err(|why| error(ErrorKind::NotSent).with_detail(why))?
@@ -241,6 +244,7 @@ impl ZkConn {
             reads,
             order,
             directories,
+            state,
             member: None,
         })
     }
@@ -261,6 +265,7 @@ impl ZkConn {
             reads: self.reads.clone(),
             order: WriteOrder::default(),
             directories: self.directories.clone(),
+            state: self.state.clone(),
             member: Some(Arc::new(member)),
         }
     }
@@ -329,10 +334,16 @@ impl ZkConn {
             }),
         }
     }
-}
 
-impl Conn for ZkConn {
-    fn call(&self, mut request: Request) -> Pending<Reply> {
+    pub(crate) fn state(&self) -> CellState {
+        if check_not_forked().is_err() || self.queue.is_closed() {
+            CellState::Closed
+        } else {
+            *self.state.lock()
+        }
+    }
+
+    fn send(&self, mut request: Request) -> Pending<Reply> {
         if let Err(why) = check_not_forked() {
             return Pending::ready(Err(request.error(ErrorKind::Closed).with_detail(why)));
         }
@@ -350,6 +361,12 @@ impl Conn for ZkConn {
             Some(member) if shows_session => member.bind_to_cell(result),
             _ => result,
         }
+    }
+}
+
+impl Conn for ZkConn {
+    fn call(&self, request: Request) -> Pending<Reply> {
+        in_call_span(self.queue.cell(), request, |request| self.send(request))
     }
 
     fn close(&self) -> Pending<()> {

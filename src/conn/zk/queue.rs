@@ -121,6 +121,15 @@ impl CallQueue {
         pending
     }
 
+    /// The label of the cell whose calls these are.
+    pub(super) fn cell(&self) -> &str {
+        &self.meters.cell
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.commands.is_closed()
+    }
+
     /// Whether bulk reads should leave the rest of the queue to other calls.
     pub(super) fn is_crowded(&self) -> bool {
         self.waiting.calls.load(Ordering::Relaxed) > MAX_CALLS / 16

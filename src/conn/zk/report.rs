@@ -10,7 +10,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use metrics::Gauge;
 use parking_lot::Mutex;
 use tracing::field::{DisplayValue, display};
 use tracing::{Level, event, warn};
@@ -18,7 +17,7 @@ use tracing::{Level, event, warn};
 use super::dial::DialError;
 use crate::conn::engine::meters::Meters;
 use crate::model::panics::contain;
-use crate::model::{Error, Hosts, Loss, Moment, Request, Session, ZkPath};
+use crate::model::{CellState, Error, Hosts, Loss, Moment, Request, Session, ZkPath};
 use crate::runtime::reports;
 
 /// The target of all events in this folder.
@@ -42,8 +41,8 @@ macro_rules! report {
 pub(super) struct SessionReporter {
     cell: Arc<str>,
     meters: Arc<Meters>,
-    /// The gauge that counts the session now: connected or disconnected. `None` without a session.
-    session_gauge: Option<Gauge>,
+    /// It decides which gauge counts the session, if any.
+    state: Arc<Mutex<CellState>>,
     outage: Option<Outage>,
     /// Lost leases that were not reported yet, by reason.
     lost: Arc<Mutex<Vec<LostLeases>>>,
@@ -81,7 +80,7 @@ impl SessionReporter {
         SessionReporter {
             cell: cell.into(),
             meters,
-            session_gauge: None,
+            state: Arc::new(Mutex::new(CellState::Unused)),
             outage: None,
             lost: Arc::default(),
         }
@@ -95,11 +94,19 @@ impl SessionReporter {
         &self.meters
     }
 
+    pub(super) fn state(&self) -> Arc<Mutex<CellState>> {
+        self.state.clone()
+    }
+
     pub(super) fn dialling(&self, hosts: &Hosts) {
+        if matches!(*self.state.lock(), CellState::Unused | CellState::Expired) {
+            self.set_state(CellState::Connecting);
+        }
         report!(self, DEBUG, "dialling", hosts = display(hosts.clone()));
     }
 
     pub(super) fn dial_failed(&mut self, err: &DialError) {
+        self.set_state(CellState::Disconnected);
         let outage = self.outage();
         outage.reason = Some(err.why.clone());
         // Other reasons change often while servers restart, and need nobody's attention.
@@ -119,7 +126,7 @@ impl SessionReporter {
     }
 
     pub(super) fn opened(&mut self, session: &Session) {
-        self.set_session_gauge(Some(self.meters.connected.clone()));
+        self.set_state(CellState::Connected);
         contain(|| self.meters.opened.increment(1));
         self.end_outage();
         report!(
@@ -133,7 +140,7 @@ impl SessionReporter {
     }
 
     pub(super) fn disconnected(&mut self, session: &Session) {
-        self.set_session_gauge(Some(self.meters.disconnected.clone()));
+        self.set_state(CellState::Disconnected);
         self.outage();
         report!(self, DEBUG, "disconnected", session = id(session));
     }
@@ -145,6 +152,7 @@ impl SessionReporter {
 
     /// Reports that the new session is with `server`, which is in read-only mode.
     pub(super) fn read_only(&self, session: &Session, server: &str) {
+        self.set_state(CellState::ReadOnly);
         report!(self, WARN, "read-only session", session = id(session), server = server.to_owned());
     }
 
@@ -171,17 +179,20 @@ impl SessionReporter {
     }
 
     pub(super) fn resumed(&mut self, session: &Session) {
-        self.set_session_gauge(Some(self.meters.connected.clone()));
+        self.set_state(CellState::Connected);
         self.end_outage();
         report!(self, DEBUG, "attached again", session = id(session));
     }
 
     /// Reports that the session has ended, and with it the leases on `paths`.
     pub(super) fn ended(&mut self, session: &Session, end: SessionEnd, paths: Vec<ZkPath>) {
-        self.set_session_gauge(None);
+        self.set_state(CellState::Expired);
         self.end_outage();
         match end {
-            SessionEnd::Expired => report!(self, WARN, "session expired", session = id(session)),
+            SessionEnd::Expired => {
+                contain(|| self.meters.expired.increment(1));
+                report!(self, WARN, "session expired", session = id(session));
+            }
             SessionEnd::Abandoned(reason) => {
                 report!(self, WARN, "session abandoned", session = id(session), reason = reason);
             }
@@ -194,12 +205,13 @@ impl SessionReporter {
     /// Reports that closing the connection has ended the session. `confirmed` indicates whether a server has
     /// confirmed the end.
     pub(super) fn closed(&mut self, session: &Session, confirmed: bool) {
-        self.set_session_gauge(None);
+        self.set_state(CellState::Closed);
         report!(self, INFO, "session closed", session = id(session), confirmed = confirmed);
     }
 
     /// Reports a lost lease. Leases that are lost together share one event per reason.
     pub(super) fn lease_lost(&self, session: Option<&Session>, path: &ZkPath, reason: Loss) {
+        contain(|| self.meters.lost_guards.increment(1));
         let mut lost = self.lost.lock();
         let is_first = lost.is_empty();
         match lost.iter_mut().find(|lost| lost.reason == reason) {
@@ -276,20 +288,24 @@ impl SessionReporter {
         reports::send(level, move || event(&cell))
     }
 
-    /// Moves the count of this session from its current gauge to `now`.
-    fn set_session_gauge(&mut self, now: Option<Gauge>) {
-        if let Some(gauge) = &now {
-            contain(|| gauge.increment(1.0));
-        }
-        if let Some(before) = std::mem::replace(&mut self.session_gauge, now) {
-            contain(|| before.decrement(1.0));
+    /// Publishes `state`, and moves the count of this session to its gauge.
+    fn set_state(&self, state: CellState) {
+        let gauge = |state| match state {
+            CellState::Connected | CellState::ReadOnly => Some(&self.meters.connected),
+            CellState::Connecting | CellState::Disconnected => Some(&self.meters.disconnected),
+            _ => None,
+        };
+        let before = std::mem::replace(&mut *self.state.lock(), state);
+        if before != state {
+            contain(|| gauge(state).map(|gauge| gauge.increment(1.0)));
+            contain(|| gauge(before).map(|gauge| gauge.decrement(1.0)));
         }
     }
 }
 
 impl Drop for SessionReporter {
     fn drop(&mut self) {
-        self.set_session_gauge(None);
+        self.set_state(CellState::Closed);
     }
 }
 

@@ -13,6 +13,7 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::unconstrained;
 
+use crate::conn::spans::in_wait_span;
 use crate::model::origin::as_long_wait;
 use crate::model::{Error, ErrorKind, IntoDeadline, Moment, Result, ZkPath};
 use crate::runtime::background::{or_pending, sleep};
@@ -165,7 +166,9 @@ impl<'a, T: Send + 'a> Wait<'a, T> {
             stop: None,
             start: Some(Box::new(move |limit, end| {
                 let work = unconstrained(as_long_wait(work(limit.clone(), end)));
-                Box::pin(async move { work.await.map_err(|err| limit.final_error(err)) })
+                let path = limit.path.clone();
+                let wait = async move { work.await.map_err(|err| limit.final_error(err)) };
+                in_wait_span(op, &path, Box::pin(wait))
             })),
             running: Box::pin(std::future::pending()),
         }

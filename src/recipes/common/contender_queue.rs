@@ -67,7 +67,7 @@ pub(crate) struct ContenderQueue {
     pub(crate) leader: Option<ZkPath>,
     pub(crate) role: LockRole,
     pub(crate) acl: Vec<Acl>,
-    /// Replaces the `Owner` as the data of this client's node. It is used only with chosen names that have an id.
+    /// What the user says about this client; see [`node_data`](Self::node_data).
     pub(crate) info: Option<String>,
     /// The session of the previous attempt, cached to save a request.
     pub(crate) session: Arc<Mutex<Option<Session>>>,
@@ -86,6 +86,20 @@ impl ContenderQueue {
             acl: Vec::new(),
             info: None,
             session: Arc::default(),
+        }
+    }
+
+    /// Returns the data of this client's node with `id`.
+    ///
+    /// An election publishes its info in its node `leader`, or else as other libraries do, in place of the owner.
+    pub(crate) fn node_data(&self, id: &str) -> Vec<u8> {
+        let layout = self.names.layout;
+        match &self.info {
+            _ if self.role != LockRole::Leader => {
+                Owner { info: self.info.clone(), ..Owner::here(id) }.to_json()
+            }
+            Some(info) if layout != Layout::Native && layout.has_id() => info.clone().into_bytes(),
+            _ => Owner::here(id).to_json(),
         }
     }
 
@@ -185,12 +199,7 @@ impl ContenderQueue {
                 .with_id(id.as_str());
             let stem = stem(&id)?;
             let conn = self.conn.clone().with_session(&session);
-            let data = match &self.info {
-                Some(info) if self.names.layout != Layout::Native && self.names.layout.has_id() => {
-                    info.clone().into_bytes()
-                }
-                _ => Owner::here(&id).to_json(),
-            };
+            let data = self.node_data(&id);
             let make_dir =
                 OptionFuture::from(is_dir_missing.then(|| self.create_dir(&conn, &session, dir)));
             let enter = async {

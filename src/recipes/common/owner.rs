@@ -35,6 +35,9 @@ pub struct Owner {
     /// [downgrade](crate::recipes::WriteGuard::downgrade); otherwise 0.
     #[serde(default, skip_serializing_if = "is_default", rename = "granted_zxid")]
     pub granted: i64,
+    /// Why the owner holds or waits, or its address; see [`Lock::with_info`](crate::recipes::Lock::with_info).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub info: Option<String>,
 }
 
 impl fmt::Display for Owner {
@@ -68,6 +71,7 @@ impl Owner {
             id: id.to_owned(),
             time: system_time().as_millis().try_into().unwrap_or(u64::MAX),
             granted: 0,
+            info: None,
         }
     }
 

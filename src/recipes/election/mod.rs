@@ -99,8 +99,6 @@ struct LeaderRecord {
     candidate: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     token: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    info: Option<String>,
 }
 
 impl Election {
@@ -330,10 +328,9 @@ impl Election {
     ) -> Result<()> {
         let Some(leader) = &self.queue.leader else { return Ok(()) };
         let record = LeaderRecord {
-            owner: Owner::here(""),
+            owner: Owner { info: self.queue.info.clone(), ..Owner::here("") },
             candidate: Some(guard.path().name().to_owned()),
             token: Some(guard.token().to_string()),
-            info: self.queue.info.clone(),
         };
         let options = CreateOptions::from(Mode::Persistent).with_acl(self.queue.acl.clone());
         loop {

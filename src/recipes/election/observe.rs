@@ -155,7 +155,8 @@ impl Observer {
         let (stat, gone) = watched_read::exists(&self.queue.conn, candidate.clone()).await?;
         hints.push(gone);
         let leads = stat.is_some_and(|stat| stat.czxid == token.zxid());
-        let LeaderRecord { owner, info, .. } = record;
+        let owner = record.owner;
+        let info = owner.info.clone();
         Ok(leads.then_some(Leader { owner: Some(owner), info, token, candidate }))
     }
 

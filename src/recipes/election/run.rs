@@ -64,7 +64,8 @@ impl Election {
     /// campaigns again. Tasks that it has spawned are not dropped. Write with
     /// [`Grant::multi`](crate::recipes::Grant::multi), which the servers reject after a loss.
     ///
-    /// When `stop` completes, the task is told to stop ([`Leadership::stopped`]), and the run waits for it. The run
+    /// When `stop` completes, the task is told to stop ([`Leadership::stopped`]), and the run waits for it. So cancel
+    /// the task's waits, as in `queue.take().until(leader.stopped())`, and pass their `Cancelled` on with `?`. The run
     /// notices `stop` only when the task yields, so a loop whose awaits are always ready must call `yield_now`.
     /// A standby that is stopped waits up to 2 s until its node is deleted, so that its exit delays no failover. After
     /// that, the deletion continues in the background.

@@ -6,3 +6,4 @@ mod input;
 pub(crate) mod reload;
 mod roots;
 mod secrets;
+mod states;

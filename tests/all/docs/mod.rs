@@ -6,3 +6,4 @@ mod guides;
 mod layers;
 mod partitions;
 mod router;
+mod topology;

@@ -22,6 +22,7 @@ mod outlasted_errors;
 mod pauses;
 mod pid_nodes;
 mod queues;
+mod records;
 mod retries;
 mod round_trips;
 mod runs;

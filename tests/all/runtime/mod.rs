@@ -8,3 +8,4 @@ mod fork;
 mod host_process;
 mod observability;
 mod paused_clock;
+mod spans;

@@ -415,6 +415,28 @@ fn metrics_have_labels_for_cell_and_operation_only() {
     });
 }
 
+#[test]
+fn an_expiry_counts_its_session_and_its_lost_guards() {
+    in_own_process(an_expiry_counts_its_session_and_its_lost_guards, async {
+        let exporter =
+            metrics_exporter_prometheus::PrometheusBuilder::new().install_recorder().unwrap();
+        let server = zkcells_test_server::Server::memory().bind("127.0.0.1:0").await.unwrap();
+        let conn =
+            ZkConn::new(&server.connect_string(), SessionOptions::default().with_label("nyc"))
+                .unwrap();
+        let acquire = |path| zkcells::recipes::Lock::new(conn.clone(), path).acquire();
+        acquire("/released").await.unwrap().release().await;
+        let guards = [acquire("/a").await.unwrap(), acquire("/b").await.unwrap()];
+        let has = |name, count| {
+            exporter.render().contains(&format!("zkcells_{name}_total{{cell=\"nyc\"}} {count}\n"))
+        };
+        assert!(has("guards_lost", 0) && has("sessions_expired", 0), "{}", exporter.render());
+        server.expire(guards[0].session().id());
+        let is_counted = || async { has("guards_lost", 2) && has("sessions_expired", 1) };
+        crate::support::until("the counts", is_counted).await;
+    });
+}
+
 mod real_time {
     use super::*;
 

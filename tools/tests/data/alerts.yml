@@ -15,8 +15,33 @@ tests:
       - { series: 'zkcells_gateway_throttled_requests_total{instance="a"}', values: 0x30 }
       - { series: 'zkcells_gateway_audit_dropped_total{instance="a"}', values: 0x30 }
       - { series: 'zkcells_gateway_certificate_expiry_seconds{instance="a"}', values: 0x30 }
+      - { series: 'zkcells_sessions_disconnected{instance="b",cell="nyc"}', values: 0x30 }
+      - { series: 'zkcells_sessions_expired_total{instance="b",cell="nyc"}', values: 1x30 }
+      - { series: 'zkcells_guards_lost_total{instance="b",cell="nyc"}', values: 1x30 }
     promql_expr_test:
       - { expr: ALERTS, eval_time: 25m, exp_samples: [] }
+
+  - interval: 1m
+    input_series:
+      - { series: 'zkcells_sessions_disconnected{instance="b",cell="nyc"}', values: 1x30 }
+      - { series: 'zkcells_sessions_expired_total{instance="b",cell="nyc"}', values: 0x20 1x10 }
+      - { series: 'zkcells_guards_lost_total{instance="b",cell="nyc"}', values: 0x20 1x10 }
+    alert_rule_test:
+      - alertname: ZkcellsClientDisconnected
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { instance: b, cell: nyc, severity: warning }
+            exp_annotations: { summary: "b is not connected to the cell nyc." }
+      - alertname: ZkcellsSessionExpired
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { instance: b, cell: nyc, severity: warning }
+            exp_annotations: { summary: "A session of b in nyc has expired." }
+      - alertname: ZkcellsGuardLost
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: { instance: b, cell: nyc, severity: warning }
+            exp_annotations: { summary: "b has lost a lock or another guard in nyc; its log has the path." }
 
   - interval: 1m
     input_series:

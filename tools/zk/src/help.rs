@@ -48,8 +48,8 @@ Printed names can be passed back to zk: special characters are escaped, such as
 never taken as part of a name: where one node is expected, it is a usage error.
 
 A cell is a named ZooKeeper ensemble. Cells are listed in $ZK_CLIENT_CONFIG, or
-in zk_client.json in /etc/zookeeper and ~/.config/zookeeper. With --server, no
-file is needed:
+in zk_client.json in /etc/zookeeper and ~/.config/zookeeper. With --server, or with
+the JSON itself in $ZK_CLIENT_CONFIG_JSON, no file is needed:
 
   zk cells add prod zk1:2181,zk2:2181
   zk --server localhost:2181 ls /

@@ -3,14 +3,15 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::MemoryLink;
+use super::{LinkStatus, MemoryLink};
 use crate::conn::engine::directories::DirectoryRemover;
 use crate::conn::memory::ensemble::MemoryEnsemble;
 use crate::conn::memory::ensemble::access::ClientIdentity;
 use crate::conn::memory::ensemble::session_params::SessionParams;
 use crate::conn::options::SessionOptions;
+use crate::conn::spans::in_call_span;
 use crate::conn::{Conn, Pending, yield_once};
-use crate::model::{Acl, Reply, Request, WriteOrder};
+use crate::model::{Acl, CellState, Reply, Request, WriteOrder};
 
 /// A session on a [`MemoryEnsemble`].
 ///
@@ -94,6 +95,16 @@ impl MemoryConn {
     pub fn ensemble(&self) -> &MemoryEnsemble {
         &self.link.ensemble
     }
+
+    pub(crate) fn state(&self) -> CellState {
+        let link = self.link.state.lock();
+        match link.status {
+            LinkStatus::Up if link.session.state().is_over() => CellState::Expired,
+            LinkStatus::Up => CellState::Connected,
+            LinkStatus::Lost(_) => CellState::Disconnected,
+            LinkStatus::Closed => CellState::Closed,
+        }
+    }
 }
 
 impl MemoryEnsemble {
@@ -130,13 +141,16 @@ impl MemoryEnsemble {
 }
 
 impl Conn for MemoryConn {
-    fn call(&self, mut request: Request) -> Pending<Reply> {
-        request.fill_acl(&self.acl);
-        let send = |request| self.order.call(request, |request| self.link.call(request));
-        let reply = self.directories.call(request, send);
-        Pending::new(async move {
-            yield_once().await;
-            reply.await
+    fn call(&self, request: Request) -> Pending<Reply> {
+        let cell = self.link.params.options.label.as_deref().unwrap_or("memory");
+        in_call_span(cell, request, |mut request| {
+            request.fill_acl(&self.acl);
+            let send = |request| self.order.call(request, |request| self.link.call(request));
+            let reply = self.directories.call(request, send);
+            Pending::new(async move {
+                yield_once().await;
+                reply.await
+            })
         })
     }
 

@@ -46,10 +46,15 @@ impl Item {
         }
     }
 
-    /// Adds host and process.
+    /// Adds host and process, and the owner's info if it has one.
     pub(crate) fn with_owner(self, owner: Option<&Owner>) -> Self {
-        self.with("hostname", owner.map(|owner| &owner.hostname))
-            .with("pid", owner.map(|owner| owner.pid))
+        let item = self
+            .with("hostname", owner.map(|owner| &owner.hostname))
+            .with("pid", owner.map(|owner| owner.pid));
+        match owner.and_then(|owner| owner.info.as_ref()) {
+            Some(info) => item.with("info", info),
+            None => item,
+        }
     }
 
     /// Adds host and process if they are known, and otherwise the data of the node.

@@ -11,7 +11,7 @@ use zkcells_wire::ErrorCode;
 use super::top::Top;
 
 /// The upper bounds of the latency buckets, in microseconds.
-const BUCKETS: [u64; 15] = [
+pub(super) const BUCKETS: [u64; 15] = [
     100, 250, 500, 1000, 2500, 5000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
     2_500_000, 10_000_000,
 ];
@@ -38,14 +38,14 @@ impl RequestKind {
 
 /// A distribution of latencies.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Histogram {
+struct Histogram {
     /// The last bucket has no upper bound.
     counts: [u64; BUCKETS.len() + 1],
     micros: u64,
 }
 
 impl Histogram {
-    pub(super) fn add(&mut self, micros: u64) {
+    fn add(&mut self, micros: u64) {
         // Invariant: there is a count for each position among the bounds.
         self.counts[BUCKETS.iter().take_while(|bound| **bound < micros).count()] += 1;
         self.micros = self.micros.saturating_add(micros);
@@ -183,11 +183,11 @@ impl Page {
     }
 
     /// Writes one value. Each of the `labels` has the form `key="value"`.
-    pub(super) fn series(&mut self, name: &str, labels: &[String], value: impl Display) {
+    fn series(&mut self, name: &str, labels: &[String], value: impl Display) {
         self.line(format_args!("{name}{{{}}} {value}", labels.join(",")));
     }
 
-    pub(super) fn histogram(&mut self, name: &str, labels: &[String], histogram: &Histogram) {
+    fn histogram(&mut self, name: &str, labels: &[String], histogram: &Histogram) {
         let seconds = |micros: u64| micros as f64 / 1e6;
         let bounds = BUCKETS.iter().map(|bound| seconds(*bound).to_string());
         let mut total = 0;

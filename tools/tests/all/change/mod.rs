@@ -14,3 +14,4 @@ mod plans;
 mod rollouts;
 mod round_trips;
 mod subcommands;
+mod variable;

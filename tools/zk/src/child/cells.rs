@@ -10,6 +10,7 @@ use std::sync::OnceLock;
 use zkcells::CellsBuilder;
 
 const CONFIG_VARIABLE: &str = "ZK_CLIENT_CONFIG";
+const JSON_VARIABLE: &str = "ZK_CLIENT_CONFIG_JSON";
 const SERVER_VARIABLE: &str = "ZK_SERVER";
 
 /// The variable that repeats `$ZK_SERVER` if paths below `/zk` are meant for that server, not for configured cells.
@@ -64,6 +65,7 @@ impl ChildCells {
             }
             if self.config.is_some() {
                 set(SERVER_VARIABLE, None);
+                set(JSON_VARIABLE, None);
             }
         }
         for (name, value) in &self.overrides {

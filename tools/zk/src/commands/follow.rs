@@ -221,7 +221,7 @@ async fn serve_metrics(
     let listener = tokio::net::TcpListener::bind(address).await.map_err(failed)?;
     let bound = listener.local_addr().map_err(failed)?;
     telemetry::send(Level::INFO, move || info!(target: LOG_TARGET, "metrics on {bound}"));
-    let render = zkcells_server::record_metrics();
+    let render = zkcells_server::record_metrics()?;
     let page = axum::routing::get(move || std::future::ready(render()));
     let routes: axum::Router = axum::Router::new().route("/metrics", page);
     let mut server = tokio::task::JoinSet::new();

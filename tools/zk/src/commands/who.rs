@@ -4,6 +4,7 @@ use futures::stream;
 use futures::stream::StreamExt as _;
 use zkcells::recipes::{BarrierParty, BarrierState, Contender, LockMode, Owner, SemaphoreState};
 use zkcells::{ScopedConn, ZkPath};
+use zkcells_change::plans::one_line;
 use zkcells_data::inspect::item::{Item, session};
 use zkcells_data::inspect::recipes::member_id;
 use zkcells_data::inspect::who::{
@@ -135,9 +136,10 @@ impl Show for ContenderList {
         if self.is_election {
             out.line("an election with these candidates")?;
         }
-        let rows: Vec<_> = self.contenders.iter().map(|contender| row(self, contender)).collect();
+        let rows: Vec<_> =
+            self.contenders.iter().map(|one| (row(self, one), one.owner.clone())).collect();
         let header = ["STATE", "HOST", "PID", "SINCE", "TOKEN", "LIBRARY", "NODE"];
-        table_with_header(out, &header, &rows)?;
+        table_with_info(out, &header, rows)?;
         if self.is_election && self.contenders.iter().any(|one| one.holds && one.data.is_empty()) {
             out.line(
                 "the leader is not recorded here; ask the candidates which one is the leader",
@@ -200,11 +202,28 @@ impl Show for SemaphoreState {
             let state = if one.holds { "holds" } else { "waits" };
             let since = since(&one.node.stat);
             let name = display_name(one.path.name());
-            vec![state.to_owned(), one.permits.to_string(), host, pid, since, name]
+            (vec![state.to_owned(), one.permits.to_string(), host, pid, since, name], owner)
         });
         let header = ["STATE", "PERMITS", "HOST", "PID", "SINCE", "NODE"];
-        table_with_header(out, &header, &rows.collect::<Vec<_>>())
+        table_with_info(out, &header, rows.collect())
     }
+}
+
+/// Prints `rows`, with the column `INFO` if one of their owners has any.
+fn table_with_info(
+    out: &mut Output,
+    header: &[&str],
+    rows: Vec<(Vec<String>, Option<Owner>)>,
+) -> Result<(), Stop> {
+    let (mut rows, infos): (Vec<_>, Vec<_>) =
+        rows.into_iter().map(|(row, owner)| (row, owner.and_then(|it| it.info))).unzip();
+    if infos.iter().all(Option::is_none) {
+        return table_with_header(out, header, &rows);
+    }
+    for (row, info) in rows.iter_mut().zip(infos) {
+        row.insert(header.len(), info.map_or("-".into(), |info| one_line(&info)));
+    }
+    table_with_header(out, &[header, &["INFO"]].concat(), &rows)
 }
 
 impl Show for BarrierState {

@@ -32,6 +32,9 @@ const MAX_PER_ADDRESS_HELP: &str = "The maximum number of connections from one I
 const INSECURE_HELP: &str = "Listen on non-loopback addresses without TLS or a login, and serve cells \
     that have a client certificate without --client-ca";
 
+/// How often the configuration file is checked for changes.
+const RELOAD_PERIOD: Duration = Duration::from_secs(2);
+
 /// The arguments of `zk gateway`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -43,7 +46,8 @@ With --server, there is no read port, and the default port is a cell port.
 
 Run any number of gateways, and list several in the connect string. If one is killed or updated,
 its clients resume their sessions at another. On SIGTERM, the gateway disconnects each client when
-it has no request in flight, or after 5 s. On SIGHUP, it reloads its configuration and files.
+it has no request in flight, or after 5 s. It reloads its configuration and files on
+SIGHUP, and within 2 s after its configuration file has changed.
 
 The first line of output ends with the connect string: `listening on 127.0.0.1:2181`. A COMMAND
 gets it in $ZK_SERVER, and the gateway stops when the command exits.
@@ -175,7 +179,8 @@ pub(super) async fn run(
     let local_cell = cells.local().ok().filter(|cell| cells.known().contains(cell));
     let local_cell = local_cell.map_or("none".into(), |cell| cell.to_string());
     // Connections create their metrics once, so the recorder comes first.
-    let metrics = args.http.or(args.metrics).map(|_| zkcells_server::record_metrics());
+    let metrics =
+        args.http.or(args.metrics).map(|_| zkcells_server::record_metrics()).transpose()?;
     let is_single_ensemble = root.is_some();
     let options = args.options(&cells, root);
     if args.dns.is_none() {
@@ -244,16 +249,17 @@ pub(super) async fn run(
         }
         std::future::pending().await
     });
+    let mut last_failure = None;
     loop {
         tokio::select! {
-            () = &mut check => {}
-            _ = hangups.recv() => {
-                reload(&gateway);
-                if let Err(err) = reload_zones(&dns_tree, &zones, &gateway.cells()) {
-                    log_problem("DNS has not followed the reload", &err);
-                }
-            }
+            () = &mut check => continue,
+            _ = hangups.recv() => last_failure = None,
+            () = until_outdated(gateway.cells()) => {}
             () = stop.recv() => break,
+        }
+        last_failure = reload(&gateway, last_failure);
+        if let Err(err) = reload_zones(&dns_tree, &zones, &gateway.cells()) {
+            log_problem("DNS has not followed the reload", &err);
         }
     }
     telemetry::send(Level::INFO, || info!(target: "zkcells::serve", "stopping"));
@@ -269,17 +275,37 @@ fn cell_ports(gateway: &Gateway) -> Vec<String> {
     further.map(|(cell, address)| format!("{cell} on {address}")).collect()
 }
 
-fn reload(gateway: &Gateway) {
-    match gateway.reload() {
-        Ok(()) => {
-            let cell_ports = cell_ports(gateway).join(", ");
-            telemetry::send(
-                Level::INFO,
-                move || info!(target: "zkcells::serve", cell_ports, "reloaded"),
-            );
-        }
-        Err(err) => log_problem("reload failed", &err),
+/// Waits until the files of `cells` have changed. That stays so until a reload succeeds.
+async fn until_outdated(cells: Cells) {
+    // A second read of a pipe would block. A file that is missing now may be about to be replaced.
+    if cells.file().is_none_or(|file| file.metadata().is_ok_and(|it| !it.is_file())) {
+        return std::future::pending().await;
     }
+    loop {
+        tokio::time::sleep(RELOAD_PERIOD).await;
+        let cells = cells.clone();
+        // File systems can hang.
+        if tokio::task::spawn_blocking(move || cells.is_outdated()).await.unwrap_or(false) {
+            return;
+        }
+    }
+}
+
+/// Reloads `gateway`. Returns the reason for a failure, which is logged unless it is the `last_failure`.
+fn reload(gateway: &Gateway, last_failure: Option<String>) -> Option<String> {
+    let Err(err) = gateway.reload() else {
+        let cell_ports = cell_ports(gateway).join(", ");
+        telemetry::send(
+            Level::INFO,
+            move || info!(target: "zkcells::serve", cell_ports, "reloaded"),
+        );
+        return None;
+    };
+    let failure = Some(err.to_string());
+    if failure != last_failure {
+        log_problem("reload failed", &err);
+    }
+    failure
 }
 
 /// Makes `zones`, which read `tree`, serve the names of `cells`.

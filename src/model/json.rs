@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::error::Category;
 
-use crate::model::{Error, ErrorKind, Result};
+use super::{Error, ErrorKind, Result};
 
 /// A value that a recipe keeps in a node.
 pub(crate) trait Json: Serialize + DeserializeOwned {

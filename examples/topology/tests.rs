@@ -1,0 +1,124 @@
+//! The example's tests run in memory.
+
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use tokio::time::{sleep, timeout};
+use zkcells::recipes::TypedNode;
+use zkcells::{
+    Cells, ConnExt as _, ErrorKind, MemoryConn, MetaConn, Mode, Result, Version, ZkPath, tree,
+};
+
+use super::readiness;
+use super::topology::{self, Action, ServingGraph, Tablet};
+
+/// One shard with a tablet in `nyc` and one in `sjc`.
+struct Fleet {
+    conn: MetaConn,
+    sjc: MemoryConn,
+    shard: ZkPath,
+    tablets: [ZkPath; 2],
+}
+
+impl Fleet {
+    async fn new(local: &str) -> Result<Fleet> {
+        let cells = Cells::builder().cell("nyc", "memory:").cell("sjc", "memory:");
+        let cells = cells.cell("global", "memory:").local_cell(local).build()?;
+        let sjc = MemoryConn::new();
+        let conn = MetaConn::new(cells).with_conn("sjc", sjc.clone())?;
+        let shard = topology::create_shard(&conn, "commerce", "0").await?;
+        let tablets = ["/zk/nyc/vt/tablets/1".parse()?, "/zk/sjc/vt/tablets/2".parse()?];
+        for (path, address) in tablets.iter().zip(["db1", "db2"]) {
+            let tablet = Tablet { shard: shard.clone(), address: address.into() };
+            TypedNode::new(conn.clone(), path).set(&tablet).await?;
+        }
+        Ok(Fleet { conn, sjc, shard, tablets })
+    }
+
+    async fn graph(&self, site: &str) -> Result<ServingGraph> {
+        Ok(TypedNode::new(self.conn.clone(), format!("/zk/{site}/vt/serving")).get().await?.value)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reparent_keeps_unknown_fields_and_reaches_its_tablet() -> Result<()> {
+    let Fleet { conn, shard, tablets: [tablet, _], .. } = Fleet::new("nyc").await?;
+    conn.set(&shard, r#"{"primary":null,"range":"-80"}"#, Version::Any).await?;
+    topology::reparent(&conn, &shard, &tablet).await?;
+    assert_eq!(conn.get(&shard).await?.data, format!(r#"{{"primary":"{tablet}","range":"-80"}}"#));
+
+    let mut actions = Vec::new();
+    let serving = topology::serve_tablet(&conn, &tablet, |action| actions.push(action));
+    assert!(timeout(Duration::from_secs(60), serving).await.is_err());
+    assert_eq!(actions, [Action::ReadShard]);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lock_on_a_mistyped_shard_fails_and_creates_nothing() -> Result<()> {
+    let Fleet { conn, tablets: [tablet, _], .. } = Fleet::new("nyc").await?;
+    let typo = "/zk/global/vt/keyspaces/commerce/shards/O".parse()?;
+    let err = topology::reparent(&conn, &typo, &tablet).await.unwrap_err();
+    assert_eq!(err.kind(), ErrorKind::NoCellRoot);
+    assert!(err.to_string().contains(typo.as_str()) && !err.to_string().contains("cell"), "{err}");
+    assert_eq!(conn.exists(&typo).await?, None);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_deleted_tablet_stays_deleted() -> Result<()> {
+    let Fleet { conn, tablets: [tablet, _], .. } = Fleet::new("nyc").await?;
+    let delete = async {
+        sleep(Duration::from_secs(1)).await;
+        assert!(conn.exists(tablet.join("pid")?).await?.is_some());
+        tree::remove_all(&conn, &tablet).await
+    };
+    let serving = timeout(Duration::from_secs(600), topology::serve_tablet(&conn, &tablet, drop));
+    let (served, deleted) = tokio::join!(serving, delete);
+    deleted?;
+    assert!(served.is_ok(), "the tablet keeps running");
+    sleep(Duration::from_secs(600)).await;
+    assert_eq!(conn.exists(&tablet).await?, None);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_site_that_is_down_keeps_its_graph_and_does_not_stop_the_others() -> Result<()> {
+    let fleet = Fleet::new("nyc").await?;
+    let Fleet { conn, sjc, shard, tablets: [tablet, _] } = &fleet;
+    assert!(topology::rebuild(conn).await?.is_empty());
+    let before = fleet.graph("sjc").await?;
+    conn.create("/zk/nyc/vt/tablets/bad", "{", Mode::Persistent).await?;
+
+    sjc.lose_connection();
+    topology::reparent(conn, shard, tablet).await?;
+    let errors = topology::rebuild(conn).await?;
+    assert!(
+        matches!(&errors[..], [_, _]) && errors.iter().any(|it| it.path().starts_with("/zk/sjc")),
+        "{errors:?}"
+    );
+    let graph = fleet.graph("nyc").await?;
+    assert_eq!(
+        (&graph.primaries[shard], &graph.replicas[shard][..]),
+        (tablet, &["db1".into()][..])
+    );
+    assert_eq!(
+        readiness(conn),
+        (StatusCode::OK, "global: connected\nnyc: connected\nsjc: disconnected\n".into())
+    );
+
+    sjc.accept();
+    assert_eq!(fleet.graph("sjc").await?, before);
+    topology::rebuild(conn).await?;
+    assert_eq!(fleet.graph("sjc").await?.primaries[shard], *tablet);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tablet_is_not_ready_while_its_own_site_is_down() -> Result<()> {
+    let Fleet { conn, sjc, .. } = Fleet::new("sjc").await?;
+    assert_eq!(readiness(&conn).0, StatusCode::OK);
+    sjc.lose_connection();
+    assert_eq!(readiness(&conn).0, StatusCode::SERVICE_UNAVAILABLE);
+    Ok(())
+}

@@ -1,0 +1,150 @@
+//! The records of a sharded database, and the operations on them.
+//!
+//! ```text
+//! /zk/global/vt/keyspaces/<keyspace>                  Keyspace
+//! /zk/global/vt/keyspaces/<keyspace>/shards/<shard>   Shard; below it, its lock
+//! /zk/<site>/vt/tablets/<id>                          Tablet; below it, its PID node and its actions
+//! /zk/<site>/vt/serving                               ServingGraph
+//! ```
+//!
+//! Recipes create their missing ancestors, so each one is mounted on its record. It can then neither create a mistyped
+//! shard, nor revive a deleted tablet.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use zkcells::recipes::{Lock, PidNode, Queue, TypedNode};
+use zkcells::{Cells, ZkPath, wildcard};
+use zkcells::{ConnExt as _, Error, ErrorKind, MetaConn, Mode, MountedConn, Multi, Result};
+
+pub(crate) const SHARDS: &str = "/zk/global/vt/keyspaces/*/shards/*";
+pub(crate) const TABLETS: &str = "/zk/*/vt/tablets/*";
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Keyspace {
+    pub(crate) is_read_only: bool,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Shard {
+    /// The record of the tablet that takes writes.
+    pub(crate) primary: Option<ZkPath>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Tablet {
+    /// The record of its shard.
+    pub(crate) shard: ZkPath,
+    pub(crate) address: String,
+}
+
+/// What a tablet is asked to do. Actions of two reparents may overtake each other, so they carry no decision.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Action {
+    ReadShard,
+}
+
+/// What the routers of one site need.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ServingGraph {
+    /// The zxid of the newest shard record that it reflects.
+    pub(crate) as_of: i64,
+    /// The addresses of the site's tablets, by their shard.
+    pub(crate) replicas: BTreeMap<ZkPath, Vec<String>>,
+    /// The record of each shard's primary.
+    pub(crate) primaries: BTreeMap<ZkPath, ZkPath>,
+}
+
+/// Creates a shard and its keyspace, unless they exist. Returns the shard's record.
+pub(crate) async fn create_shard(conn: &MetaConn, keyspace: &str, shard: &str) -> Result<ZkPath> {
+    let keyspace = ZkPath::new("/zk/global/vt/keyspaces")?.join(keyspace)?;
+    let shard = keyspace.join("shards")?.join(shard)?;
+    TypedNode::<Keyspace>::new(conn.clone(), &keyspace)
+        .update(|old| Ok(old.unwrap_or_default()))
+        .await?;
+    TypedNode::<Shard>::new(conn.clone(), &shard).update(|old| Ok(old.unwrap_or_default())).await?;
+    Ok(shard)
+}
+
+/// Runs `act` for each action of the `tablet`. Returns when its PID node is given up, or with an error.
+pub(crate) async fn serve_tablet(
+    conn: &MetaConn,
+    tablet: &ZkPath,
+    mut act: impl FnMut(Action),
+) -> Result<()> {
+    let record = MountedConn::new(conn.clone(), tablet);
+    let pid = PidNode::new(record.clone(), "/pid").hold().await?;
+    let actions = Queue::new(record, "/actions");
+    loop {
+        let (action, claim) = tokio::select! {
+            taken = actions.take_json() => taken?,
+            _ = pid.lost() => return Ok(()),
+        };
+        act(action);
+        // An action whose claim is lost is delivered again, which is harmless.
+        if let Err(err) = claim.ack().await {
+            tracing::warn!(%err, "an action may be repeated");
+        }
+    }
+}
+
+/// Makes `tablet` the primary of `shard`.
+pub(crate) async fn reparent(conn: &MetaConn, shard: &ZkPath, tablet: &ZkPath) -> Result<()> {
+    let record = MountedConn::new(conn.clone(), shard);
+    let lock = Lock::new(record.clone(), "/lock").with_info(format!("reparent to {tablet}"));
+    let guard = lock.acquire().within(Duration::from_secs(30)).await?;
+    let work = guard.run(async |grant| {
+        if TypedNode::<Tablet>::new(conn.clone(), tablet).get().await?.value.shard != *shard {
+            let err = Error::new("reparent", tablet, ErrorKind::BadArguments);
+            return Err(err.with_detail("it belongs to another shard"));
+        }
+        let mut shard = TypedNode::<Shard>::new(record, "/").get().await?;
+        shard.value.primary = Some(tablet.clone());
+        // The servers apply this only while the lock is held. Fields of newer programs stay.
+        grant.multi(Multi::new().update_json("/", &shard)).await?;
+        let actions = Queue::new(MountedConn::new(conn.clone(), tablet), "/actions");
+        actions.put_json(&Action::ReadShard).within(Duration::from_secs(30)).await
+    });
+    work.await?
+}
+
+/// Rebuilds the serving graph of each site. Returns the errors of what it has left out.
+pub(crate) async fn rebuild(conn: &MetaConn) -> Result<Vec<Error>> {
+    let (shards, tablets) = tokio::try_join!(
+        wildcard::read_json::<Shard>(conn, SHARDS),
+        wildcard::read_json::<Tablet>(conn, TABLETS)
+    )?;
+    let shards = shards.complete()?;
+    // A site that could not be read keeps its old graph. A bad record only hides itself.
+    let unread = tablets.failed.iter().filter(|failed| failed.error.kind() != ErrorKind::BadData);
+    let sites = conn.cells().known().into_iter().filter(|cell| !cell.is_global());
+    let mut sites: Vec<ZkPath> = sites.map(|cell| Cells::path_of(&cell)).collect();
+    sites.retain(|site| !unread.clone().any(|failed| failed.prefix.is_in(site)));
+
+    let mut errors: Vec<Error> = tablets.failed.iter().map(|failed| failed.error.clone()).collect();
+    for site in sites {
+        let mut graph = ServingGraph::default();
+        for (path, shard) in &shards {
+            graph.as_of = graph.as_of.max(shard.stat.mzxid);
+            graph.primaries.extend(shard.value.primary.clone().map(|it| (path.clone(), it)));
+        }
+        for (_, tablet) in tablets.found.iter().filter(|(path, _)| path.is_in(&site)) {
+            let addresses = graph.replicas.entry(tablet.value.shard.clone()).or_default();
+            addresses.push(tablet.value.address.clone());
+        }
+        errors.extend(publish(conn, &site, &graph).await.err());
+    }
+    Ok(errors)
+}
+
+/// Writes `graph`, unless the site has it, or one of a later reparent.
+async fn publish(conn: &MetaConn, site: &ZkPath, graph: &ServingGraph) -> Result<()> {
+    zkcells::tree::ensure_path(conn, site.join("vt")?).await?;
+    let written = conn.retry_change(site.join("vt/serving")?, Mode::Persistent, |node| {
+        let old = node.and_then(|node| serde_json::from_slice::<ServingGraph>(&node.data).ok());
+        let is_needed = old.is_none_or(|old| old != *graph && old.as_of <= graph.as_of);
+        Ok(is_needed.then(|| serde_json::to_vec(graph)).transpose()?)
+    });
+    written.await.map(drop)
+}

@@ -1,0 +1,110 @@
+//! The spans of calls and waits, with OpenTelemetry's field names for database clients.
+//!
+//! A span belongs to the future of its call, so it ends with that call, on the caller's thread. The library's own tasks
+//! make no spans, because a subscriber may block.
+
+use std::cell::RefCell;
+
+use futures::future::BoxFuture;
+use tracing::field::Empty;
+use tracing::{Instrument as _, Level, Span, debug_span, span_enabled};
+
+use super::Pending;
+use crate::model::origin::is_own_task;
+use crate::model::{Error, ErrorKind, Reply, Request, Result, ZkPath};
+
+const TARGET: &str = "zkcells::call";
+
+tokio::task_local! {
+    /// The spans of the enclosing waits. Only their first call shows which cell they use.
+    static WAITS_WITHOUT_CELL: RefCell<Vec<Span>>;
+}
+
+fn are_wanted() -> bool {
+    span_enabled!(target: TARGET, Level::DEBUG) && !is_own_task()
+}
+
+/// Passes `request` to `send`, in a span for `cell`, unless an outer connection has made one.
+pub(crate) fn in_call_span(
+    cell: &str,
+    mut request: Request,
+    send: impl FnOnce(Request) -> Pending<Reply>,
+) -> Pending<Reply> {
+    if !request.needs_span || !are_wanted() {
+        return send(request);
+    }
+    request.needs_span = false;
+    let span = call_span(cell, &request);
+    send(request).map_result(move |result| {
+        // A bulk read reports an outage in each of its replies.
+        let outage = match &result {
+            Ok(Reply::Many(all)) => all.first().and_then(|first| first.as_ref().err()),
+            _ => None,
+        };
+        record_error(&span, result.as_ref().err().or(outage.filter(|err| err.is_unavailable())));
+        result
+    })
+}
+
+fn call_span(cell: &str, request: &Request) -> Span {
+    for wait in take_waits() {
+        wait.record("db.namespace", cell);
+    }
+    let op = request.op.name();
+    debug_span!(
+        target: TARGET,
+        "call",
+        otel.name = format!("{op} {cell}"),
+        otel.kind = "client",
+        otel.status_code = Empty,
+        db.system.name = "zookeeper",
+        db.namespace = cell,
+        db.operation.name = op,
+        zookeeper.path = request.path.as_str(),
+        "error.type" = Empty,
+    )
+}
+
+/// Returns `wait`, in a span that becomes the parent of its calls.
+pub(crate) fn in_wait_span<'a, T: 'a>(
+    op: &'static str,
+    path: &ZkPath,
+    wait: BoxFuture<'a, Result<T>>,
+) -> BoxFuture<'a, Result<T>> {
+    if !are_wanted() {
+        return wait;
+    }
+    let span = debug_span!(
+        target: TARGET,
+        "wait",
+        otel.name = op,
+        otel.status_code = Empty,
+        db.system.name = "zookeeper",
+        db.namespace = Empty,
+        db.operation.name = op,
+        zookeeper.path = path.as_str(),
+        "error.type" = Empty,
+    );
+    let mut waits = take_waits();
+    waits.push(span.clone());
+    Box::pin(WAITS_WITHOUT_CELL.scope(RefCell::new(waits), async move {
+        let result = wait.instrument(span.clone()).await;
+        record_error(&span, result.as_ref().err());
+        result
+    }))
+}
+
+fn take_waits() -> Vec<Span> {
+    WAITS_WITHOUT_CELL.try_with(RefCell::take).unwrap_or_default()
+}
+
+/// Records only the kind of `err`, because its text may come from the caller's own code.
+fn record_error(span: &Span, err: Option<&Error>) {
+    use ErrorKind::{BadVersion, Cancelled, NoNode, NodeExists, NotEmpty};
+    let Some(kind) = err.map(Error::kind) else { return };
+    span.record("error.type", format!("{kind:?}"));
+    // These are usual steps of a protocol, and must not mark a whole trace as failed.
+    if !matches!(kind, NoNode | NodeExists | BadVersion | NotEmpty | Cancelled) {
+        span.record("otel.status_code", "ERROR");
+    }
+}
