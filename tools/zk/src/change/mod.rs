@@ -11,6 +11,7 @@ pub(crate) mod excludes;
 pub(crate) mod guards;
 pub(crate) mod identity;
 pub(crate) mod new_nodes;
+mod new_parents;
 mod planner;
 pub(crate) mod quotas;
 pub(crate) mod report;

@@ -23,6 +23,7 @@ use zkcells_change::{Depth, Fingerprint};
 use super::PlanArgs;
 use super::canaries::{self, Unchanged};
 use super::identity::{self, Pins};
+use super::new_parents::NewParents;
 use super::report::View;
 use super::targets::{Matches, cell_of, has_cell_wildcard};
 use super::terminal::{self, Approved, Executed};
@@ -33,7 +34,7 @@ use crate::input::args::PathArgs;
 use crate::input::read_ahead::ReadAhead;
 use crate::input::{address, target};
 use crate::term::describe::counted;
-use crate::term::names::{cell_depth, with_parent_hint};
+use crate::term::names::cell_depth;
 use crate::term::output::print_message;
 use crate::term::progress::Progress;
 
@@ -357,13 +358,14 @@ impl<'a> Planner<'a> {
         let above = above.filter(|path| path.components().count() >= self.cell_depth()).collect();
         let above = read_parent_acls(&*conn, above);
         let first = join4(ahead.next(), missing_ancestors(&*conn, may_be_new), acls, above);
-        let (mut read, mut missing, acls, above) = self.while_pinning(paths, first).await;
+        let (mut read, missing, acls, above) = self.while_pinning(paths, first).await;
         self.draft.parent_acls.extend(above);
         let mut acls = acls.into_iter();
         // If `paths` has both a new node and its new parent, the parent must be created first, with its own data. So
         // the creates are then collected, and added after the loop.
         let names_parents = paths.iter().any(|path| missing.contains(path));
         let mut creates = Vec::new();
+        let mut new_parents = NewParents::new(missing, parents);
         for (position, path) in paths.iter().enumerate() {
             let Some(node) = read else { break };
             progress.add(1);
@@ -371,17 +373,18 @@ impl<'a> Planner<'a> {
             match found.and_then(|found| edit_of(position, path, found)) {
                 Ok(Some(create @ Edit::Create(_))) if names_parents => creates.push(create),
                 Ok(Some(create @ Edit::Create(_))) => {
-                    self.add(path, with_ancestors(create, parents, &mut missing, &HashMap::new()));
+                    let added = new_parents.add(&mut self.draft.plan, create);
+                    self.accept(path, added);
                 }
                 edit => self.add(path, edit.map(Vec::from_iter)),
             }
             read = ahead.next().await;
         }
-        let new_parents = creates.iter().filter(|edit| missing.contains(edit.path()));
-        let new_parents = new_parents.map(|edit| (edit.path().clone(), edit.clone())).collect();
+        new_parents.name(&creates);
         for create in creates {
             let path = create.path().clone();
-            self.add(&path, with_ancestors(create, parents, &mut missing, &new_parents));
+            let added = new_parents.add(&mut self.draft.plan, create);
+            self.accept(&path, added);
         }
     }
 
@@ -685,34 +688,6 @@ fn found_at(
         Err(err) if err.kind() == ErrorKind::NoAuth => Ok(Found::Unreadable(err)),
         Err(err) => Err(err),
     }
-}
-
-/// Returns `create` after the creates of its `missing` ancestors. They and `create` then count as present.
-///
-/// `new_parents` has the creates of those that the same change names.
-fn with_ancestors(
-    create: Edit,
-    parents: Parents,
-    missing: &mut BTreeSet<ZkPath>,
-    new_parents: &HashMap<ZkPath, Edit>,
-) -> Result<Vec<Edit>, Error> {
-    let path = create.path().clone();
-    let acl = if let Edit::Create(node) = &create { node.acl.clone() } else { Vec::new() };
-    let mut edits = vec![create];
-    for ancestor in
-        std::iter::successors(path.parent(), ZkPath::parent).take_while(|it| missing.contains(it))
-    {
-        edits.push(match new_parents.get(&ancestor) {
-            Some(named) => named.clone(),
-            None if parents == Parents::Created => Edit::create_parent(ancestor, &acl)?,
-            None => return Err(with_parent_hint(Error::new("", &path, ErrorKind::NoNode), &path)),
-        });
-    }
-    for edit in &edits {
-        missing.remove(edit.path());
-    }
-    edits.reverse();
-    Ok(edits)
 }
 
 /// Drops the edits below `/zk/local` that `plan` also has under the real name of that cell.

@@ -1,0 +1,54 @@
+//! Adds the creates of missing parents to a plan, ahead of their children.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use zkcells::{Acl, Error, ErrorKind, ZkPath};
+use zkcells_change::rollout::{Edit, Plan};
+
+use super::planner::Parents;
+use crate::term::names::with_parent_hint;
+
+/// The missing ancestors of the nodes of one change.
+pub(super) struct NewParents {
+    rule: Parents,
+    /// Those that the plan does not create by name, each with the ACL of the last node for which it was added.
+    missing: HashMap<ZkPath, Option<Arc<[Acl]>>>,
+    /// The creates of those that the change names.
+    named: HashMap<ZkPath, Edit>,
+}
+
+impl NewParents {
+    pub(super) fn new(missing: BTreeSet<ZkPath>, rule: Parents) -> Self {
+        let missing = missing.into_iter().map(|path| (path, None)).collect();
+        NewParents { rule, missing, named: HashMap::new() }
+    }
+
+    /// Uses those of `creates` that are parents, so that they get their own data.
+    pub(super) fn name(&mut self, creates: &[Edit]) {
+        let named = creates.iter().filter(|edit| self.missing.contains_key(edit.path()));
+        self.named = named.map(|edit| (edit.path().clone(), edit.clone())).collect();
+    }
+
+    /// Adds `create` to `plan`, after the creates of its missing ancestors.
+    pub(super) fn add(&mut self, plan: &mut Plan, create: Edit) -> Result<(), Error> {
+        let path = create.path().clone();
+        let acl: Arc<[Acl]> =
+            if let Edit::Create(node) = &create { node.acl[..].into() } else { Arc::default() };
+        // A parent is added again for another ACL, so that the plan refuses a conflict.
+        let is_needed =
+            |it: &ZkPath| self.missing.get(it).is_some_and(|last| last.as_ref() != Some(&acl));
+        let ancestors = std::iter::successors(path.parent(), ZkPath::parent);
+        let ancestors: Vec<ZkPath> = ancestors.take_while(is_needed).collect();
+        let parent = |ancestor: &ZkPath| match self.named.get(ancestor) {
+            Some(named) => Ok(named.clone()),
+            None if self.rule == Parents::Created => Edit::create_parent(ancestor.clone(), &acl),
+            None => Err(with_parent_hint(Error::new("", &path, ErrorKind::NoNode), &path)),
+        };
+        let edits = ancestors.iter().rev().map(parent).chain([Ok(create)]);
+        plan.try_extend(edits.collect::<Result<_, _>>()?)?;
+        self.missing.extend(ancestors.into_iter().map(|it| (it, Some(acl.clone()))));
+        self.missing.remove(&path);
+        Ok(())
+    }
+}
