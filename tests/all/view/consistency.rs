@@ -58,8 +58,16 @@ impl Follower {
         Follower { changes: view.changes(), view, replayed: BTreeMap::new() }
     }
 
-    /// Creates a node that sorts last, and waits until both have it. So they have all earlier changes.
+    /// Waits until both have all earlier changes.
+    ///
+    /// A view's periodic check can find one new node ahead of the events before it, but then reads those next.
     async fn catch_up(&mut self, writer: &ZkConn, root: &str) {
+        self.see_new_node(writer, root).await;
+        self.see_new_node(writer, root).await;
+    }
+
+    /// Creates a node that sorts last, and waits until both have it.
+    async fn see_new_node(&mut self, writer: &ZkConn, root: &str) {
         let last = writer.create(format!("{root}/zz-"), "", Mode::PersistentSequential).await;
         let (last, _) = last.unwrap();
         while !self.replayed.contains_key(&last) {
