@@ -71,6 +71,27 @@ async fn the_gateway_reloads_a_changed_file_and_outlasts_a_bad_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_gateway_retries_a_reload_in_which_only_the_logins_failed() {
+    Fleet::start().await.ok(
+        r#"wait_for() { for _ in $(seq 600); do eval "$1" && return; sleep 0.2; done; false; }
+        echo '{"a": "memory:"}' > served.json; echo a-long-enough-token-for-ci > tokens
+        zk --config served.json gateway --port 0 --http 127.0.0.1:0 --http-token-file tokens > out 2> log & trap 'kill $!' EXIT
+        wait_for 'grep -q listening out'; mv tokens away
+        echo '{"b": "memory:"}' > next; mv next served.json; wait_for 'grep -q "reload failed" log'
+        mv away tokens; wait_for 'grep -q reloaded log'"#,
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_secret_in_the_place_of_its_variable_is_not_printed() {
+    let json =
+        r#"{"a": {"addrs": "127.0.0.1:1", "auth": [{"scheme": "digest", "env": "bob:canary"}]}}"#;
+    let script = format!("ZK_CLIENT_CONFIG= ZK_CLIENT_CONFIG_JSON='{json}' zk ls /zk/a");
+    let (_, _, errors) = Fleet::start().await.sh(&script);
+    assert!(errors.contains("is not set") && !errors.contains("canary"), "{errors}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn who_shows_the_info_of_a_holder_as_text() {
     use zkcells::recipes::{Lock, Semaphore};
     let fleet = Fleet::start().await;

@@ -254,7 +254,7 @@ pub(super) async fn run(
         tokio::select! {
             () = &mut check => continue,
             _ = hangups.recv() => last_failure = None,
-            () = until_outdated(gateway.cells()) => {}
+            () = until_outdated(gateway.cells(), last_failure.is_some()) => {}
             () = stop.recv() => break,
         }
         last_failure = reload(&gateway, last_failure);
@@ -275,8 +275,8 @@ fn cell_ports(gateway: &Gateway) -> Vec<String> {
     further.map(|(cell, address)| format!("{cell} on {address}")).collect()
 }
 
-/// Waits until the files of `cells` have changed. That stays so until a reload succeeds.
-async fn until_outdated(cells: Cells) {
+/// Waits until the files of `cells` have changed, or for one period if the last reload `has_failed`.
+async fn until_outdated(cells: Cells, has_failed: bool) {
     // A second read of a pipe would block. A file that is missing now may be about to be replaced.
     if cells.file().is_none_or(|file| file.metadata().is_ok_and(|it| !it.is_file())) {
         return std::future::pending().await;
@@ -285,7 +285,8 @@ async fn until_outdated(cells: Cells) {
         tokio::time::sleep(RELOAD_PERIOD).await;
         let cells = cells.clone();
         // File systems can hang.
-        if tokio::task::spawn_blocking(move || cells.is_outdated()).await.unwrap_or(false) {
+        let is_outdated = tokio::task::spawn_blocking(move || cells.is_outdated());
+        if is_outdated.await.unwrap_or(false) || has_failed {
             return;
         }
     }
