@@ -1,4 +1,4 @@
-//! The topology layer of a sharded database such as Vitess, with all that it needs in production.
+//! The topology layer of a sharded database such as Vitess, with metrics, a probe, reloads and a clean shutdown.
 //!
 //! Each process is one tablet. It registers in its site, runs its actions, and keeps the serving graphs current.
 //!
@@ -21,11 +21,15 @@ use axum::routing::{get, post};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::RwLock;
 use topology::{SHARDS, Shard, TABLETS, Tablet};
 use tracing::{Instrument as _, info, info_span, warn};
 use zkcells::recipes::TypedNode;
 use zkcells::view::{self, ViewOptions};
 use zkcells::{BoxError, CellName, CellState, Cells, Conn as _, MetaConn, Result, ZkPath};
+
+/// Each reparent shares this, so that a shutdown can wait for them.
+static WORK: RwLock<()> = RwLock::const_new(());
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
@@ -44,6 +48,8 @@ async fn main() -> Result<(), BoxError> {
         _ = sigterm.recv() => Ok(()),
         _ = tokio::signal::ctrl_c() => Ok(()),
     };
+    // A reparent can wait for a cell that is down. The guard keeps further ones from starting.
+    let _idle = tokio::time::timeout(Duration::from_secs(10), WORK.write()).await;
     // This deletes the PID node and frees all locks now, instead of after the session timeout.
     conn.close().await?;
     result
@@ -77,7 +83,10 @@ fn routes(conn: MetaConn, shard: ZkPath, tablet: ZkPath, metrics: PrometheusHand
     let probed = conn.clone();
     let reparent = async move || {
         // A client that hangs up must not cancel the work between its two writes.
-        let work = async move { topology::reparent(&conn, &shard, &tablet).await };
+        let work = async move {
+            let _working = WORK.read().await;
+            topology::reparent(&conn, &shard, &tablet).await
+        };
         match tokio::spawn(work.instrument(info_span!("reparent"))).await {
             Ok(Ok(())) => (StatusCode::OK, "done\n".to_owned()),
             Ok(Err(err)) => (StatusCode::SERVICE_UNAVAILABLE, format!("{err}\n")),

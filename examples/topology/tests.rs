@@ -115,6 +115,23 @@ async fn a_site_that_is_down_keeps_its_graph_and_does_not_stop_the_others() -> R
 }
 
 #[tokio::test(start_paused = true)]
+async fn neither_a_deleted_shard_nor_a_bad_one_stops_the_rebuilds() -> Result<()> {
+    let fleet = Fleet::new("nyc").await?;
+    let Fleet { conn, shard, tablets: [tablet, _], .. } = &fleet;
+    let newest = topology::create_shard(conn, "commerce", "1").await?;
+    topology::rebuild(conn).await?;
+    conn.delete(&newest, Version::Any).await?;
+    topology::rebuild(conn).await?;
+    assert!(fleet.graph("nyc").await?.as_of.keys().eq([shard]));
+
+    conn.create(&newest, "{", Mode::Persistent).await?;
+    topology::reparent(conn, shard, tablet).await?;
+    assert_eq!(topology::rebuild(conn).await?.len(), 1);
+    assert_eq!(fleet.graph("nyc").await?.primaries[shard], *tablet);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_tablet_is_not_ready_while_its_own_site_is_down() -> Result<()> {
     let Fleet { conn, sjc, .. } = Fleet::new("sjc").await?;
     assert_eq!(readiness(&conn).0, StatusCode::OK);

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use zkcells::recipes::{Lock, PidNode, Queue, TypedNode};
-use zkcells::{Cells, ZkPath, wildcard};
+use zkcells::{Cells, Failed, ZkPath, wildcard};
 use zkcells::{ConnExt as _, Error, ErrorKind, MetaConn, Mode, MountedConn, Multi, Result};
 
 pub(crate) const SHARDS: &str = "/zk/global/vt/keyspaces/*/shards/*";
@@ -48,8 +48,8 @@ pub(crate) enum Action {
 /// What the routers of one site need.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ServingGraph {
-    /// The zxid of the newest shard record that it reflects.
-    pub(crate) as_of: i64,
+    /// The zxid of each shard's record that it reflects.
+    pub(crate) as_of: BTreeMap<ZkPath, i64>,
     /// The addresses of the site's tablets, by their shard.
     pub(crate) replicas: BTreeMap<ZkPath, Vec<String>>,
     /// The record of each shard's primary.
@@ -115,18 +115,22 @@ pub(crate) async fn rebuild(conn: &MetaConn) -> Result<Vec<Error>> {
         wildcard::read_json::<Shard>(conn, SHARDS),
         wildcard::read_json::<Tablet>(conn, TABLETS)
     )?;
-    let shards = shards.complete()?;
     // A site that could not be read keeps its old graph. A bad record only hides itself.
-    let unread = tablets.failed.iter().filter(|failed| failed.error.kind() != ErrorKind::BadData);
+    let is_unread = |failed: &&Failed| failed.error.kind() != ErrorKind::BadData;
+    let unread = tablets.failed.iter().filter(is_unread);
+    if let Some(global) = shards.failed.iter().find(is_unread) {
+        return Err(global.error.clone());
+    }
     let sites = conn.cells().known().into_iter().filter(|cell| !cell.is_global());
     let mut sites: Vec<ZkPath> = sites.map(|cell| Cells::path_of(&cell)).collect();
     sites.retain(|site| !unread.clone().any(|failed| failed.prefix.is_in(site)));
 
-    let mut errors: Vec<Error> = tablets.failed.iter().map(|failed| failed.error.clone()).collect();
+    let failed = shards.failed.iter().chain(&tablets.failed);
+    let mut errors: Vec<Error> = failed.map(|failed| failed.error.clone()).collect();
     for site in sites {
         let mut graph = ServingGraph::default();
-        for (path, shard) in &shards {
-            graph.as_of = graph.as_of.max(shard.stat.mzxid);
+        for (path, shard) in &shards.found {
+            graph.as_of.insert(path.clone(), shard.stat.mzxid);
             graph.primaries.extend(shard.value.primary.clone().map(|it| (path.clone(), it)));
         }
         for (_, tablet) in tablets.found.iter().filter(|(path, _)| path.is_in(&site)) {
@@ -143,7 +147,9 @@ async fn publish(conn: &MetaConn, site: &ZkPath, graph: &ServingGraph) -> Result
     zkcells::tree::ensure_path(conn, site.join("vt")?).await?;
     let written = conn.retry_change(site.join("vt/serving")?, Mode::Persistent, |node| {
         let old = node.and_then(|node| serde_json::from_slice::<ServingGraph>(&node.data).ok());
-        let is_needed = old.is_none_or(|old| old != *graph && old.as_of <= graph.as_of);
+        let is_later = |(shard, zxid)| graph.as_of.get(shard).is_some_and(|ours| ours < zxid);
+        let is_needed =
+            old.as_ref().is_none_or(|old| old != graph && !old.as_of.iter().any(is_later));
         Ok(is_needed.then(|| serde_json::to_vec(graph)).transpose()?)
     });
     written.await.map(drop)
