@@ -138,10 +138,10 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 ///         }
 ///         *next_turn = turn + self.period;
 ///         let (sender, forwarded) = oneshot::channel();
-///         let inner = self.inner.clone();
+///         let (inner, caller) = (self.inner.clone(), tracing::Span::current());
 ///         let forward = move || {
 ///             if !sender.is_closed() {
-///                 drop(sender.send(inner.call(request)));
+///                 drop(sender.send(caller.in_scope(|| inner.call(request))));
 ///             }
 ///         };
 ///         // The call is queued before this returns, not when its reply is first polled.

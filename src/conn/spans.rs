@@ -4,7 +4,11 @@
 //! make no spans, because a subscriber may block.
 
 use std::cell::RefCell;
+use std::future::poll_fn;
+use std::mem::replace;
+use std::task::{Poll, ready};
 
+use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tracing::field::Empty;
 use tracing::{Instrument as _, Level, Span, debug_span, span_enabled};
@@ -21,7 +25,8 @@ tokio::task_local! {
 }
 
 fn are_wanted() -> bool {
-    span_enabled!(target: TARGET, Level::DEBUG) && !is_own_task()
+    // With per-layer filters, a query that no span follows would drop the next event of this thread.
+    !is_own_task() && span_enabled!(target: TARGET, Level::DEBUG)
 }
 
 /// Passes `request` to `send`, in a span for `cell`, unless an outer connection has made one.
@@ -34,16 +39,23 @@ pub(crate) fn in_call_span(
         return send(request);
     }
     request.needs_span = false;
-    let span = call_span(cell, &request);
-    send(request).map_result(move |result| {
+    let mut span = call_span(cell, &request);
+    let mut reply = send(request);
+    Pending::new(poll_fn(move |cx| {
+        // A deletion that its caller has left to the background must not keep the caller's span open.
+        if is_own_task() {
+            span = Span::none();
+        }
+        let result = ready!(reply.poll_unpin(cx));
         // A bulk read reports an outage in each of its replies.
         let outage = match &result {
             Ok(Reply::Many(all)) => all.first().and_then(|first| first.as_ref().err()),
             _ => None,
         };
-        record_error(&span, result.as_ref().err().or(outage.filter(|err| err.is_unavailable())));
-        result
-    })
+        let err = result.as_ref().err().or(outage.filter(|err| err.is_unavailable()));
+        record_error(&replace(&mut span, Span::none()), err);
+        Poll::Ready(result)
+    }))
 }
 
 fn call_span(cell: &str, request: &Request) -> Span {

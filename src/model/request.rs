@@ -19,7 +19,7 @@ use super::error::{Error, ErrorKind, Result};
 use super::lease::Lease;
 use super::moment::{DEFAULT_TIMEOUT, IntoDeadline, Moment};
 use super::node::{Acl, Children, CreateOptions, Node, Stat, Version};
-use super::origin::Origin;
+use super::origin::{Origin, is_own_task};
 use super::path::{IntoPath, Rebase, ZkPath};
 use super::provenance::{BindingPin, Provenance};
 use super::session::Session;
@@ -496,7 +496,7 @@ impl Request {
             is_reorderable: false,
             is_idempotent: false,
             is_release: false,
-            needs_span: true,
+            needs_span: !is_own_task(),
             lease: None,
             caller: Caller::current(),
             origin: Origin::current(),

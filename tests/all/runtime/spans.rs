@@ -10,11 +10,12 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::{Instrument as _, Level, Subscriber, info_span};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use tracing_subscriber::registry::LookupSpan;
+use zkcells::conn::plumbing::Op;
 use zkcells::recipes::{Election, Group, Lock, PidNode, Queue, RwLock, Semaphore, TypedNode};
 use zkcells::view::{self, ViewOptions};
 use zkcells::{
-    CacheOptions, CachedConn, Cells, Conn, ConnExt as _, MemoryConn, MetaConn, Mode, MountedConn,
-    ScopedConn, tree, wildcard,
+    CacheOptions, CachedConn, Cells, Conn, ConnExt as _, Intercept, MemoryConn, MetaConn, Mode,
+    MountedConn, Pending, ScopedConn, tree, wildcard,
 };
 use zkcells_testkit::cells::fresh_root;
 
@@ -181,5 +182,22 @@ fn nothing_that_a_call_returns_keeps_a_span_open() {
         let strays =
             Vec::from_iter(spans.lines().into_iter().filter(|it| !it.starts_with("caller")));
         assert!(strays.is_empty(), "{strays:#?}");
+    });
+}
+
+#[test]
+fn a_deletion_in_the_background_keeps_no_span_open() {
+    in_own_process(a_deletion_in_the_background_keeps_no_span_open, async {
+        let spans = Spans::install();
+        let memory = MemoryConn::new();
+        let stuck = Intercept::new(Arc::new(memory)).on(|request| {
+            matches!(request.op, Op::Delete { .. }).then(|| Pending::new(std::future::pending()))
+        });
+        let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
+        let conn = MetaConn::new(cells).with_conn("nyc", stuck).unwrap();
+        let guard = Lock::new(conn, "/zk/nyc/lock").acquire().await.unwrap();
+        info_span!("caller").in_scope(|| drop(guard));
+        assert!(spans.lines().contains(&"caller call: delete nyc".into()));
+        until("the end", || async { spans.all().iter().all(|it| !it.is_open) }).await;
     });
 }
