@@ -355,7 +355,7 @@ impl CellsBuilder {
     #[doc(hidden)] // For `zk`, which must find files as this builder does.
     pub fn file_to_edit(&self) -> Result<PathBuf> {
         if self.json_variable().is_some() {
-            let why = "the cells are in this variable; change it, or name a file with --config";
+            let why = "the cells are in this variable; change it, or name a configuration file";
             return Err(config_error(JSON_VARIABLE, why));
         }
         self.named_file().or_else(|| self.environment.user_file()).ok_or_else(|| {
@@ -476,7 +476,7 @@ fn without_values(why: &str) -> String {
     // A value may have quotes of its own, so everything from the first to the last one is hidden.
     let mut quotes = found.match_indices('"').map(|(index, _)| found.split_at(index));
     while let Some((before, rest)) = quotes.next() {
-        if !before.ends_with("key ") {
+        if !before.ends_with("key ") && !rest.starts_with("\"auth\") ") {
             let after = rest.rsplit('"').next().unwrap_or_default();
             return format!("{before}***{after}{expected}");
         }

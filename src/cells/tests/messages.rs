@@ -145,8 +145,8 @@ fn bad_values_are_errors() {
             "session_timeout: found 25days; expected between 1ms and 24days".into(),
         ),
         (
-            object("\"max_request\": \"4MiB\""),
-            format!("max_request: found the string \"4MiB\"; {maxbuffer}"),
+            object("\"max_request\": \"large\""),
+            format!("max_request: found the string \"large\"; {maxbuffer}"),
         ),
         (object("\"max_request\": 512"), format!("max_request: found 512; {maxbuffer}")),
         (object("\"auth\": {}"), format!("auth: found an object; expected a list: {auth}")),
@@ -238,7 +238,7 @@ fn errors_name_the_file() {
     assert_eq!(
         line(&binary),
         format!(
-            "config {}: bad configuration: invalid unicode code point at line 1 column 10",
+            "config {}: bad configuration: it is neither UTF-8 nor UTF-16 with a byte order mark; save it as UTF-8",
             binary.display()
         )
     );

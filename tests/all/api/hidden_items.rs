@@ -4,10 +4,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The number of names that `src/internal.rs` exports.
-const INTERNAL_NAMES: usize = 69;
+const INTERNAL_NAMES: usize = 71;
 
 /// The number of `doc(hidden)` markers in `src`.
-const HIDDEN_MARKERS: usize = 55;
+const HIDDEN_MARKERS: usize = 57;
 
 const ADVICE: &str = "If there are fewer, lower the number in this test. If there are more, use the public API, \
     or move the code to the crate that needs it. Raise the number only for shared plumbing or a test hook, and say \

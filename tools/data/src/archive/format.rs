@@ -296,7 +296,9 @@ impl<'a> BackupReader<'a> {
         }
         let mut lines = Lines { text: TextReader::new(text), number: 0 };
         let first = lines.first().map_err(|err| match err.kind() {
-            io::ErrorKind::InvalidData => io::Error::other(format!("{NO_BACKUP}: {err}")),
+            io::ErrorKind::InvalidData => {
+                io::Error::other(format!("{NO_BACKUP}, or is not saved as UTF-8"))
+            }
             _ => err,
         })?;
         let header =

@@ -296,7 +296,10 @@ mod tests {
         write(&rig.dir.join("tokens"), "ci:new\ncanary with spaces\n");
         write(&rig.dir.join("passwords"), "bob:other\n");
         let err = format!("{:?}", rig.site.login.reload().unwrap_err());
-        assert!(err.contains("tokens, line 2: expected") && !err.contains("canary"), "{err}");
+        assert!(
+            err.contains("tokens, line 2 has no valid token") && !err.contains("canary"),
+            "{err}"
+        );
         assert!(rig.user(CLIENT, &[PASSWORD]).is_err());
         assert!(rig.user(CLIENT, &[TOKEN]).is_err());
         assert!(rig.user(CLIENT, &[("authorization", "Bearer new")]).is_ok());

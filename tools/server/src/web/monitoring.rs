@@ -63,8 +63,11 @@ mod tests {
     async fn the_dashboard_and_the_alerts_use_only_metrics_that_exist() {
         let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
         let site = Gateway::builder(cells).start_site().unwrap();
-        let page = metrics_of(State(AppState::new(site.clone(), Arc::new(String::new)))).await;
+        let mut page = metrics_of(State(AppState::new(site.clone(), Arc::new(String::new)))).await;
         site.stop();
+        // Some alerts are for services, which have the library's metrics.
+        let library = include_str!("../../../../src/conn/engine/meters.rs").split('"');
+        page.extend(library.filter(|it| it.starts_with("zkcells_")).map(|it| format!("{it}\n")));
 
         let dashboard = include_str!("../../../deploy/grafana.json");
         let dashboard: Value = serde_json::from_str(dashboard).unwrap();

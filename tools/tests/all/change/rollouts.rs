@@ -158,7 +158,7 @@ fn a_saved_plan_is_applied_only_if_nothing_that_it_has_read_has_changed() {
     }
     fleet.ok(&format!("{PATCH} --save plan --check 'touch checked'; head -n -1 plan > cut"));
     assert_eq!(fs::metadata(fleet.0.dir.join("plan")).unwrap().permissions().mode() & 0o077, 0);
-    fleet.fails("zk apply cut --yes", 1, "the plan is incomplete");
+    fleet.fails("zk apply cut --yes", 1, "is incomplete");
     fleet.fails("zk apply plan", 1, "add --yes");
     fleet.ok("ZK_JOURNAL=elsewhere zk apply plan --yes; test -e checked");
     assert_eq!(fleet.pools(), "222");

@@ -613,7 +613,7 @@ fn metric_families(page: &str) -> BTreeMap<&str, &str> {
     let mut families = BTreeMap::new();
     let mut series = BTreeSet::new();
     let mut family = "";
-    for line in page.lines().filter(|line| !line.starts_with("# HELP ")) {
+    for line in page.lines().filter(|line| !line.is_empty() && !line.starts_with("# HELP ")) {
         if let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|it| it.split_once(' ')) {
             assert!(families.insert(name, kind).is_none(), "a second {line}");
             family = name;
