@@ -49,9 +49,12 @@ pub struct JsonView<T> {
     decoded: Arc<Mutex<Decoded<T>>>,
 }
 
-/// The stat of the node that was last decoded at each path, with its result.
+/// The stat of a node, and what its data has decoded to.
+type Outcome<T> = (Stat, Result<Arc<Versioned<T>>>);
+
+/// The node that was last decoded at each path.
 struct Decoded<T> {
-    values: HashMap<ZkPath, (Stat, Result<Arc<Versioned<T>>>)>,
+    values: HashMap<ZkPath, Outcome<T>>,
     /// How many were left when those of deleted nodes were last removed.
     kept: usize,
 }
