@@ -45,8 +45,11 @@ impl NewParents {
             None if self.rule == Parents::Created => Edit::create_parent(ancestor.clone(), &acl),
             None => Err(with_parent_hint(Error::new("", &path, ErrorKind::NoNode), &path)),
         };
-        let edits = ancestors.iter().rev().map(parent).chain([Ok(create)]);
-        plan.try_extend(edits.collect::<Result<_, _>>()?)?;
+        // An error names the nearest parent.
+        let edits = std::iter::once(Ok(create)).chain(ancestors.iter().map(parent));
+        let mut edits = edits.collect::<Result<Vec<_>, _>>()?;
+        edits.reverse();
+        plan.try_extend(edits)?;
         self.missing.extend(ancestors.into_iter().map(|it| (it, Some(acl.clone()))));
         self.missing.remove(&path);
         Ok(())
