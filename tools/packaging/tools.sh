@@ -22,8 +22,9 @@ install_cross_rust() {
     touch "$cross_dir/rust/installed-$cross_rust"
 }
 
-# Zig links its own start files for musl. cargo-zigbuild drops Rust's, but recognizes them only by their directory, which
-# Rust names only if they exist. So they exist, and are empty.
+# Zig links its own start files for musl. cargo-zigbuild 0.24.1 drops Rust's, but recognizes them only by their
+# directory, which Rust 1.94 names only if they exist. Without them, a link with -Zbuild-std fails to open rcrt1.o. They
+# are never read, so they can be empty.
 add_start_files() {
     local directory
     for directory in "$cross_dir"/rust/lib/rustlib/{x86_64,aarch64}-unknown-linux-musl/lib/self-contained; do

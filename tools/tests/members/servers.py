@@ -20,7 +20,8 @@ from relay import Relay
 
 JETTY = [f"jetty9-{part}" for part in "server servlet util util-ajax http io security".split()]
 ADMIN_JARS = [*JETTY, "jackson-core", "jackson-databind", "jackson-annotations", "servlet-api"]
-# Debian's jar does not name netty-codec.jar, without which TLS does not work.
+# The jar of Debian's zookeeper 3.8.0-11+deb12u2 omits netty-codec.jar from its class path. Without it, a server that
+# uses Netty, as TLS requires, accepts connections but never replies.
 ADMIN = "".join(f":/usr/share/java/{name}.jar" for name in [*ADMIN_JARS, "netty-codec"])
 DEBIAN = "/usr/share/java/zookeeper.jar:/usr/share/java/slf4j-simple.jar"
 CLASS_PATH = os.environ.get("ZKCELLS_CLASS_PATH", DEBIAN)

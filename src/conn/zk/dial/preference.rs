@@ -88,7 +88,7 @@ fn same_distance(took: Duration) -> Duration {
 ///
 /// A follower that is cut off from its leader forwards its pending writes later. The leader rejects such a write,
 /// because the session has moved. But if a request to resume the session follows it, the leader may handle that
-/// request first, and then apply the write.
+/// request first, and then apply the write. ZooKeeper 3.8.0 does that.
 #[derive(Clone, Default)]
 pub(crate) struct Avoided(Vec<(ProbedServer, Moment)>);
 

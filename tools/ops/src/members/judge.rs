@@ -55,6 +55,9 @@ pub(crate) const NO_SERVER: &str = "no server could be used";
 
 /// Servers show how often they have looked for a leader since their start, but only the time of the last search. So
 /// elections count as frequent from this number, while the last one is this recent.
+///
+/// A follower of ZooKeeper 3.8.0 that starts during writes can need several elections to join a healthy ensemble
+/// (ZOOKEEPER-4394, listed as fixed in 3.9.3).
 const MANY_ELECTIONS: u64 = 4;
 const RECENT_ELECTION: Duration = Duration::from_secs(60);
 

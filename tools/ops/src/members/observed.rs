@@ -295,7 +295,8 @@ impl Observed {
     }
 
     /// Whether its list of members may be outdated. Without reconfiguration, a server writes its own file into
-    /// `/zookeeper/config` only when it follows. A leader since its start shows what its snapshot had.
+    /// `/zookeeper/config` only when it follows. In ZooKeeper 3.8.0 and 3.9.5, a server that has led since its start
+    /// shows what its snapshot had.
     pub(crate) fn may_list_old_members(&self) -> bool {
         let is_static = self.membership().is_none_or(|it| it.version == 0);
         self.first().mode == Some("leader") && self.conf_members.is_none() && is_static

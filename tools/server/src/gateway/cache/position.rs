@@ -48,7 +48,8 @@ impl Tag {
 /// Whether `zxid` belongs to a transaction, which all servers get.
 ///
 /// Until the first transaction after an election, the leader reports the start of its epoch. Its followers report the
-/// last transaction before it, even after a `sync`.
+/// last transaction before it, even after a `sync`. So in ZooKeeper 3.8.0, they refuse a client that has seen the
+/// leader's zxid.
 pub(crate) fn is_transaction(zxid: i64) -> bool {
     zxid > 0 && zxid & i64::from(u32::MAX) != 0
 }
