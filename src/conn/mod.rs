@@ -3,6 +3,65 @@
 //! `ZkConn` talks to one ZooKeeper ensemble, and `MemoryConn` to an in-memory ensemble. `MetaConn` routes paths to
 //! cells, and `GlobalConn` waits until the copies of a subtree have each write. `CachedConn`, `MountedConn` and
 //! `ScopedConn` wrap another connection. Callers use the methods of `ConnExt`.
+//!
+//! # Order of calls
+//!
+//! [`promises`](crate::promises#order) has the rule. These are its details.
+//!
+//! A *release* deletes a guard's node, or another ephemeral node of the session. *Repeatable* writes are idempotent
+//! writes, `retry_change`, bulk writes and the writes of recipes.
+//!
+//! - A request can be resent after later writes, and later calls can overtake bulk reads.
+//! - After a reconnect, calls wait until watches are restored and lost writes are checked.
+//! - Lease renewals are sent before all other calls.
+//! - While a write waits, its task's later calls wait too, but other tasks can overtake it. A write waits in three
+//!   cases: behind an idempotent write of its task, if it is a release, or after [throttling](#throttling).
+//! - A release is sent after all earlier writes, and waits for the results of the repeatable ones.
+//! - A release does not wait for other releases, retried attempts to join a lock, or later rounds of `retry_change`.
+//!   The exception is that a guard's release may wait for the deletion of an ephemeral node that has no guard.
+//! - Repeatable writes can overtake their own task's release of a guard, unless they name its node or an ancestor.
+//! - A write that is not repeatable fails if it would be resent after a release, or after a related write of its task.
+//!   Related writes go to the same node, its parent or a child.
+//!
+//! # Queued writes
+//!
+//! If a write fails with `OutcomeUnknown` or `NotSent`, the writes that its task has queued behind it in that cell
+//! [fail, too](crate::promises#queued-writes):
+//!
+//! ```
+//! use zkcells::{ConnExt, ErrorKind, MemoryEnsemble, Version, fault::OpKind};
+//!
+//! #[tokio::main]
+//! async fn main() -> zkcells::Result<()> {
+//!     let conn = MemoryEnsemble::from_json(r#"{"/data": "", "/ready": ""}"#)?.connect();
+//!     conn.swallow_reply(OpKind::Set);
+//!     let (data, ready) = tokio::join!(conn.set("/data", "7", Version::Any), conn.set("/ready", "yes", Version::Any));
+//!     assert_eq!(data.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
+//!     assert_eq!(ready.unwrap_err().kind(), ErrorKind::NotSent);
+//!     Ok(())
+//! }
+//! ```
+//!
+//! - The task's new writes fail, too, until one of the failed writes has returned, or all are dropped. So make
+//!   dependent writes the direct arguments of one `join!` or `join_all`. Nested joins can poll in another order, and a
+//!   `buffered` stream sends more writes after a failure.
+//! - `try_join!` returns any one of the errors, so its `NotSent` can hide the `OutcomeUnknown` of an earlier write.
+//! - A rejected write, such as one with `BadVersion`, does not stop later writes.
+//! - If a server throttles `/data` after `/ready` was sent, `/ready` can succeed alone.
+//! - Other tasks, reads, clean-up, recipes, `retry_change`, `ensure_path` and bulk writes are exempt.
+//!
+//! # Throttling
+//!
+//! - A request that a server throttles is resent unless it was overtaken, as described below. It fails with `NotSent`
+//!   at its deadline. Watches continue, and leases need a renewal in time.
+//! - For 30 s after throttling, a write waits for its task's earlier calls, and a release waits for the single calls of
+//!   all tasks.
+//! - After throttling, all writes count as [related](#order-of-calls), so a write that is not repeatable fails if it
+//!   would be resent after any later write of its task.
+//! - A throttled read fails if resending it would show its task's later write.
+//!
+//! A throttled write fails if a later write has overtaken it, because the later write may have released a lock. A retry
+//! would then write outside that lock.
 
 #[cfg(feature = "cache")]
 pub(crate) mod cached;

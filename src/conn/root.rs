@@ -10,6 +10,9 @@
 //!
 //! That first `exists` is the *probe*. Unless it has found the root, a suspicious reply causes a second check. For a
 //! cell, this is a *lookup*, which also examines whether the ensemble is empty.
+//!
+//! A missing root is an error even for writes, unless the ensemble is empty, because a lock under a wrong root would
+//! exclude no real contender.
 
 use std::fmt;
 use std::future::ready;

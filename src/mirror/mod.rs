@@ -81,6 +81,19 @@
 //!   credentials with an application, because the mirror reverts such writes.
 //! - A mirror without credentials on the target reverts and logs other clients' writes to the copy, unless their ACL
 //!   locks it out. To protect that copy later, delete it together with its `.mirror` sibling.
+//!
+//! # A connection for the target
+//!
+//! `examples/mirror.rs` gives the mirror its own connection with `MetaConn::with_conn`. That replaces the cell's own
+//! connection, which would also send the applications' `auth`. The cell's `root` still applies, but its other settings
+//! do not, so add `with_tls` to its `SessionOptions` if the cell needs it. If the mirror's host cannot read the
+//! applications' secret, leave `auth` out of its configuration file, or `with_conn` fails.
+//!
+//! # Decisions
+//!
+//! **Mirrors have no failover**, because one ensemble across three sites already survives the loss of a site.
+//!
+//! **A mirror copies the source's state, not a log**, so that any client can write to the source.
 
 // `claim` checks the target and takes its lock. Then three loops run until one fails: `compare` and `requests` put
 // paths into the `inbox`, and `round` copies them, by a `plan` that the `writer` applies. `revoke` removes read access

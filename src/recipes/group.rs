@@ -498,6 +498,59 @@ impl Deref for Membership {
 ///
 /// A cell that is unreachable or still being read is in [`Partial::failed`], and keeps its last known members.
 /// Like any [view](crate::view), the list lags behind the servers, and may miss members that it may not read.
+///
+/// # Save the list for a cold start
+///
+/// To find backends while their cell is down at the start, keep the list in a file. Replace the members of each cell
+/// that was read, and keep those of failed cells:
+///
+/// ```
+/// use std::collections::BTreeMap;
+/// use std::fs;
+/// use std::path::Path;
+///
+/// use zkcells::recipes::{Group, Member};
+/// use zkcells::{BoxError, MemoryConn, Partial, ZkPath};
+///
+/// /// The addresses of the members, by their paths.
+/// type Backends = BTreeMap<String, String>;
+///
+/// fn load(file: &Path) -> Option<Backends> {
+///     serde_json::from_slice(&fs::read(file).ok()?).ok()
+/// }
+///
+/// fn update(backends: &mut Backends, list: &Partial<Member>, file: &Path) -> Result<(), BoxError> {
+///     let has_failed = |path: ZkPath| list.failed.iter().any(|failed| path.is_in(&failed.prefix));
+///     backends.retain(|path, _| ZkPath::new(path).is_ok_and(has_failed));
+///     for member in &list.found {
+///         backends.insert(member.path.to_string(), String::from_utf8_lossy(&member.data).into_owned());
+///     }
+///     // With a rename, a crash of the process leaves the old list or the new one.
+///     fs::write(file.with_extension("new"), serde_json::to_vec(backends)?)?;
+///     Ok(fs::rename(file.with_extension("new"), file)?)
+/// }
+///
+/// #[tokio::main(flavor = "current_thread", start_paused = true)]
+/// async fn main() -> Result<(), BoxError> {
+///     let dir = tempfile::tempdir()?;
+///     let file = dir.path().join("backends.json");
+///     let conn = MemoryConn::new();
+///     let _web = Group::new(conn.ensemble().connect(), "/web").join("web-7", "10.0.0.7:80").await?;
+///     for _start in ["with the cell", "without it"] {
+///         let mut backends = load(&file).unwrap_or_default();
+///         let mut lists = Group::new(conn.clone(), "/web").follow()?;
+///         // A service uses `backends` at once, and calls `update` for each list.
+///         update(&mut backends, &lists.next().await.ok_or("closed")?, &file)?;
+///         assert_eq!(backends["/web/web-7"], "10.0.0.7:80");
+///         conn.lose_connection();
+///     }
+///     Ok(())
+/// }
+/// ```
+///
+/// Do not keep the last list that was not empty: sessions expire in batches, so it can have only a few members. Also,
+/// when a cell recovers after more than a session timeout, its members can vanish for a few seconds, until they have
+/// joined again.
 #[derive(Clone)]
 #[must_use = "members are followed only while this exists"]
 pub struct LiveMembers {

@@ -113,6 +113,54 @@
 //!   the paths of semaphores. If another client deletes this client's node, the guard reports it.
 //! - Run recipes on the source of a [mirror](crate::mirror), not on a copy or through a
 //!   [`GlobalConn`](crate::GlobalConn).
+//!
+//! # Rare cases of locks and elections
+//!
+//! - If the request or reply of a release is lost, the holder still gets `Released`, and the next contender acquires at
+//!   once.
+//! - If another client deletes a waiter's predecessor, the waiter waits for the node before that one, and acquires in
+//!   turn.
+//! - A contender that lacks a permission gets `NoAuth`, and leaves no node that could block the next contender.
+//! - If a quota is exceeded, new contenders get `QuotaExceeded`, but the holder is not affected.
+//! - When a `run` is stopped, a holder releases, and a waiter waits up to 2 s until its node is deleted. The next
+//!   contender then acquires.
+//! - `Election::run` and `ShardLock::run` repeat their work after a loss even if the work has deleted its own node.
+//! - Work that never yields is not notified of a shutdown, but `lost()` and `stopped()` still report its loss, because
+//!   they read the clock. Put them first in a `biased` `select!`, because Tokio never polls a branch behind one that is
+//!   always ready.
+//! - A server that cannot write, because its disk is full or it has lost its leader, counts as unreachable.
+//! - Restoring a data directory also restores its ephemeral nodes, so a released lock blocks its waiters until its
+//!   session ends.
+//! - A lock's path is a container if Curator or the first release of zkcells has created it, and the servers delete a
+//!   container with its data. To store data at such a shared path, create the node first.
+//! - The removal of an unused directory cannot check its ACL atomically. So it misses an ACL that is set in the same
+//!   round trip. If the reply to the directory's create was lost, an empty node that another client has just created
+//!   counts as that directory. After a longer outage, it does so only if it has had a child.
+//!
+//! # Rare cases of queues, counters and barriers
+//!
+//! - If another client deletes a claim or its item, `ack` fails with `Revoked` and writes nothing. However, if another
+//!   worker has taken the item, the first worker can still acknowledge it until its watch reports the deletion of the
+//!   claim. Even then, the item is removed only once, and only one worker's writes are applied.
+//! - If the directories are deleted, `put`, `take` and `Counter::add` recreate them, a counter restarts at 0, and `ack`
+//!   fails with `Revoked`.
+//! - After a lost request or reply, `Barrier::set` fails with `OutcomeUnknown` if another client may have opened the
+//!   barrier again meanwhile.
+//! - `DoubleBarrier::enter` fails with `SessionExpired` if a local session loses its server before the party's node
+//!   exists.
+//!
+//! # Exhausted sequence counters
+//!
+//! - After 2³¹ creates in a directory, servers give all new children the same number, so Kazoo and Curator grant a lock
+//!   several times.
+//! - zkcells prevents that for locks, elections and semaphores: within a million of the limit, a sole contender resets
+//!   the counter by recreating the directory as a persistent node with the same data and ACL. The children `leader` and
+//!   `locks` are recreated, too.
+//! - At the limit, new contenders wait for that reset, even those that could hold the lock together, and are not served
+//!   in FIFO order. Other libraries do not wait, so they can hold the lock beside a zkcells client.
+//! - At the limit, contenders fail with `SequenceExhausted` if they lack permission for the reset, or if the directory
+//!   has any other persistent child. So does a `QueueLock` whose number has overflowed.
+//! - `Queue::put` describes the same limit for queues, and `Version::Exact` describes nodes with 2³¹ writes.
 
 mod barrier;
 mod barrier_state;

@@ -75,6 +75,9 @@ use crate::tree::lost_write::repeat_if_lost;
 /// If the limit is replaced by invalid data, such as an object with more fields, new contenders fail. Waiters keep waiting
 /// until it is repaired, unless their session expires. Deleting the directory also deletes the stored limit.
 ///
+/// Lowering the limit revokes no permits. With Curator's or Kazoo's layout, the limit holds only if all clients are
+/// given the same one.
+///
 /// # Tokens
 ///
 /// Tokens are [shared](LockMode::Shared), and grow in the order of arrival. Holders overlap, so a resource

@@ -106,6 +106,31 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 /// Give each task a clone, because clones take turns in [`update`](Self::update) instead of conflicting.
 /// [`compare_and_set`](Self::compare_and_set) and a [`set`](Self::set) of an existing node do not wait for a turn, so they
 /// can overtake updates.
+///
+/// # Start during an outage
+///
+/// With a time limit, [`follow`](Self::follow) waits for a cell that is down:
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use zkcells::MemoryEnsemble;
+/// use zkcells::recipes::TypedNode;
+///
+/// #[tokio::main(flavor = "current_thread", start_paused = true)]
+/// async fn main() -> zkcells::Result<()> {
+///     let conn = MemoryEnsemble::from_json(r#"{"/app/workers": "4"}"#)?.connect();
+///     let workers = TypedNode::<u32>::new(conn.clone(), "/app/workers");
+///     conn.lose_connection();
+///     assert!(workers.follow().await.unwrap_err().is_unavailable());
+///
+///     let following = tokio::spawn(workers.follow().within(Duration::from_secs(3600)));
+///     tokio::time::sleep(Duration::from_secs(60)).await;
+///     conn.accept();
+///     assert_eq!(*following.await.unwrap()?.get(), 4);
+///     Ok(())
+/// }
+/// ```
 pub struct TypedNode<T> {
     conn: Arc<dyn Conn>,
     path: Result<ZkPath>,

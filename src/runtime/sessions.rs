@@ -7,6 +7,9 @@
 //!
 //! A blocked call on the session thread stops every ping of the process. So its `tracing` events are discarded, because
 //! a subscriber may block. Metrics recorders do run here.
+//!
+//! Sessions have this thread so that a busy caller cannot delay pings or lease renewals. Cleanup and views cannot share
+//! it, because they call a user's `Conn`.
 
 use std::cell::Cell;
 use std::future::{pending, poll_fn};

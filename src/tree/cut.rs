@@ -30,6 +30,9 @@
 //! | `KnownNodes`, `AclCache` | what was read, and what must still be read | one cut |
 //! | `HotPaths` | what the next multi-read must include | until a cut or a shrink |
 //! | `Round`, `LatePath` | which value each path had at the cut; they do no I/O | one round |
+//!
+//! The cut is determined by zxids, not by the order of events and replies, because `zookeeper-client` can deliver an
+//! event before an earlier reply.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

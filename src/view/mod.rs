@@ -64,6 +64,11 @@
 //! - After a session expiry, all nodes are read again in the new session.
 //! - A consumer that is too slow gets a `Reset`, and then all nodes again.
 //! - If the task of a view panics, for example in your own `Conn`, the view reports `Ended`.
+//! - A view reports unreadable nodes (`Partial`), unknown cells and server errors through `ready()` and in its changes.
+//! - Views and `Election::observe` report an outage as soon as the connection detects it. `ZkConn` says how long that
+//!   takes if a server is silent.
+//! - If an outage begins just after its first read, `TypedNode::follow` waits for the cell even without a time limit.
+//! - A view's `age()` counts from the server's last reply, not from the detection of an outage.
 
 mod changes;
 mod checks;

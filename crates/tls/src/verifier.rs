@@ -10,6 +10,9 @@
 //! | names its host only in the CN | the same, because `webpki` applies name constraints only to alternative names |
 //!
 //! Validity and key usage are checked for all of them, and the handshake proves that the peer has the key.
+//!
+//! **This file is security-critical.** OpenSSL accepts these certificates, too, but is no alternative, because it
+//! cannot read JKS. No option disables a check.
 
 use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,

@@ -55,6 +55,20 @@ use pool::{CellRoute, ConnCache};
 /// ```
 ///
 /// Clones share the sessions and the configuration, so [`close`](Conn::close) closes all of them.
+///
+/// # Limits
+///
+/// - If a cell is removed from the configuration, pending calls finish, except the unsent part of a long `read_many`.
+///   Later calls get `UnknownCell`, watches report `SessionEnded`, and leases are lost.
+/// - A read-only session at a read server keeps the result of the earlier check of the root, so it can see a missing
+///   root as an empty cell.
+/// - `/zk` and the root of a cell are shared, so they get the cell's `acl`. If that ACL is open, zkcells does not
+///   create them as the parents of a protected node. Set `acl`, or create the root first.
+/// - Unreachable cells delay a wildcard by one timeout in total. A long scan retries them once a timeout has passed,
+///   and each retry can add another timeout.
+/// - A reload keeps the session if a changed password stays in the same file.
+/// - Certificates, keys and their password files are read only for each dial, so a reload checks only that they can be
+///   opened. It skips that check if one of the cell's current files is missing, too.
 #[derive(Clone)]
 #[doc(alias = "NewMetaConn")]
 pub struct MetaConn(Arc<Router>);

@@ -164,8 +164,28 @@ use shared_session::CellMembership;
 /// or its local session has ended. With thousands of siblings, a search can delay the session's other calls until the
 /// write's deadline. Every search holds all sibling names in memory.
 ///
+/// With local sessions, a frozen follower can still apply a write that is known not to be applied yet. So such a write
+/// is resent only in these cases:
+///
+/// - It sets data or an ACL at an exact version.
+/// - It creates an ephemeral node, or needs one of its session, as `Grant::multi` does.
+/// - The server is standalone, or the cell has `"local_sessions": false`.
+/// - The session has never had an ephemeral node or a lock, and `srvr` shows that its server is a member of an
+///   ensemble.
+///
 /// A reply that cannot be decoded fails its call, but the connection stays open. A read then fails with `Unexpected`,
 /// and a write with `OutcomeUnknown`.
+///
+/// # Slow networks and heavy load
+///
+/// - At worst, with nodes of 1 MiB, a server must hold 2 GiB of replies to one session's single calls.
+/// - Bulk reads of more than 32 nodes share one queue, so they wait for earlier scans.
+/// - On a slow network, these transfers can delay other calls and cost a lock:
+///   - many large single reads or writes, or 1,000 requests to a very slow server;
+///   - a scan that reaches large nodes after small ones, on a server less than 3 ms away;
+///   - a scan's first lists, its ACLs, and its minimum of 512 KiB or two large nodes;
+///   - up to 32 nodes of a wildcard, listing or mirror.
+/// - On a slow link, a scan can request a node's size more than once.
 #[doc(alias = "DialZk")]
 #[derive(Clone)]
 pub struct ZkConn {

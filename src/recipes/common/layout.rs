@@ -34,7 +34,8 @@ use crate::model::{Error, ErrorKind, Result, ZkPath};
 ///
 /// The role is `write`, `read`, `lead` or `permits-<count>`. The rest makes other libraries wait for the node: Curator's
 /// mutex, latch and read-write lock each sort by the text after their own word, where `!` comes first, and Kazoo looks
-/// for `__lock__` before the number. The random id keeps a former holder from being taken for its successor.
+/// for `__lock__` before the number. The random id keeps a former holder from being taken for its successor,
+/// so its `multi` or release never hits that successor.
 /// In a shell, put the name in single quotes.
 ///
 /// Behind an older contender with any other name, a default recipe fails with `BadArguments`, and names the layout that

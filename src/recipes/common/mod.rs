@@ -1,4 +1,16 @@
 //! The parts that recipes are built from: contender queues, guards, fencing tokens and retries.
+//!
+//! # Decisions
+//!
+//! **Recipes bind their requests to one session.** A connection continues in a new session after an expiry, where a
+//! recipe could mistake another client's node for its own.
+//!
+//! **Default contenders have one name that Kazoo and Curator wait for, and refuse behind any other.** A foreign node is
+//! either older, so the listing shows it, or younger, so its client waits. A second node beside Vitess's `lock-N` would
+//! keep one queue for all, but it stalls readers, breaks go-zookeeper, and can be left half made.
+//!
+//! **A lock's directory is persistent, and its creator's connection removes it.** People lock the node that they write,
+//! and servers delete a container with its data.
 
 mod blocking_call;
 mod contender_queue;

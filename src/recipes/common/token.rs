@@ -1,4 +1,7 @@
 //! Fencing tokens: they order the grants of a lock.
+//!
+//! A token never names an address, because an address has many spellings. So comparing the tokens of two unnamed
+//! ensembles is meaningless.
 
 use std::cmp::Ordering;
 use std::fmt;

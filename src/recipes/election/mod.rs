@@ -68,6 +68,98 @@ const OP: &str = "campaign";
 /// Vitess's `ZElector` and [`Layout::Vitess`] queue in `<path>/candidates`, where other libraries do not look. All other
 /// layouts fail while that node has a contender. A candidate in `Layout::Vitess` fails at its turn if it can list a
 /// contender in `<path>`, but as the leader it does not notice a client of another library that arrives later.
+///
+/// # Schedule jobs as the leader
+///
+/// A plain `Queue::put` is not fenced, so a scheduler should use `put_with`. It queues a job and records the progress
+/// in one transaction, so a successor neither repeats nor skips a job. The queue needs the election's cell and
+/// connection:
+///
+/// ```
+/// use std::ops::ControlFlow;
+/// use zkcells::recipes::{Election, Leadership, Queue};
+/// use zkcells::{BoxError, ConnExt, Error, MemoryConn, Multi, Version, tree};
+///
+/// async fn schedule(conn: &MemoryConn, leader: &Leadership) -> Result<(), BoxError> {
+///     let jobs = Queue::new(conn.clone(), "/app/jobs");
+///     tree::ensure_path(conn, "/app/last_job").await?;
+///     loop {
+///         let last = conn.get("/app/last_job").await?;
+///         let job = if last.data.is_empty() { 1 } else { str::from_utf8(&last.data)?.parse::<u64>()? + 1 };
+///         if job > 3 {
+///             return Ok(()); // a service would wait until the job is due, or until `leader.stopped()`
+///         }
+///         let progress = Multi::new().set("/app/last_job", job.to_string(), Version::Exact(last.stat.version));
+///         jobs.put_with(format!("job {job}"), leader, progress).until(leader.stopped()).await?;
+///     }
+/// }
+///
+/// #[tokio::main]
+/// async fn main() -> zkcells::Result<()> {
+///     let conn = MemoryConn::new();
+///     let election = Election::new(conn.clone(), "/app/scheduler");
+///     let shutdown = async { drop(tokio::signal::ctrl_c().await) };
+///     let run = election.run(shutdown, async |leader| match schedule(&conn, &leader).await {
+///         // Even after `OutcomeUnknown`, the next leader finds the progress in the node.
+///         Err(error) if error.downcast_ref().is_some_and(Error::is_transient) => Ok(ControlFlow::Continue(())),
+///         ended => ended.map(ControlFlow::Break),
+///     });
+///     run.await?;
+///     assert_eq!(Queue::new(conn, "/app/jobs").list().await?.len(), 3);
+///     Ok(())
+/// }
+/// ```
+///
+/// # Demote a leader after a loss
+///
+/// After a loss, `run` drops your task, so code after `leader.stopped().await` does not run. If the leader must undo
+/// something, such as accepting writes, campaign in your own loop:
+///
+/// ```
+/// use std::{pin::pin, time::Duration};
+/// use zkcells::recipes::{Election, Token};
+/// use zkcells::{Conn, ErrorKind, MemoryConn, Result};
+///
+/// async fn promote(token: &Token) { println!("primary, with the token {token}") }
+/// async fn demote() { println!("replica") }
+///
+/// async fn lead(election: &Election, shutdown: impl Future<Output = ()> + Send) -> Result<()> {
+///     let mut shutdown = pin!(shutdown);
+///     loop {
+///         let leader = match election.campaign().within(Duration::MAX).until(&mut shutdown).await {
+///             Err(error) if error.kind() == ErrorKind::Cancelled => return Ok(()),
+///             Err(error) if error.kind() == ErrorKind::Revoked => continue, // another client has deleted its node
+///             leader => leader?,
+///         };
+///         let serve = async {
+///             promote(leader.token()).await;
+///             (&mut shutdown).await;
+///         };
+///         let is_shutdown = tokio::select! {
+///             biased;
+///             _ = leader.lost() => false,
+///             () = serve => true,
+///         };
+///         demote().await;
+///         leader.release().await;
+///         if is_shutdown {
+///             return Ok(());
+///         }
+///     }
+/// }
+///
+/// #[tokio::main]
+/// async fn main() -> Result<()> {
+///     let conn = MemoryConn::new();
+///     let shutdown = tokio::time::sleep(Duration::from_millis(100));
+///     let result = lead(&Election::new(conn.clone(), "/app/election"), shutdown).await;
+///     conn.close().await?; // deletes the node of a standby
+///     result
+/// }
+/// ```
+///
+/// A successor can begin before `demote` ends, so let your resource check the token. A leader that deadlocks keeps
+/// leading, because another thread renews its lease; give such a process a watchdog that exits.
 #[derive(Clone, Debug)]
 #[doc(alias = "ZElector")]
 #[doc(alias = "LeaderSelector")]

@@ -15,6 +15,9 @@
 //! An item stays in its node until it is removed, so it keeps its position when it is given back. Of two workers
 //! that claim one item, the one whose transaction creates the claim wins. `layout` has the nodes of other
 //! libraries, `backlog` chooses items, and `claim` and `removal` have the transactions.
+//!
+//! Workers race for items. With a lock around the head of the queue, one frozen worker would stop all others for a
+//! session timeout.
 
 mod backlog;
 mod claim;
@@ -109,6 +112,18 @@ const MIN_TIME_IN_LINE: Duration = Duration::from_secs(10);
 ///
 /// Claims follow the protocol of Kazoo's `LockingQueue`. See [`with_layout`](Self::with_layout) for sharing a queue with Kazoo
 /// or Curator.
+///
+/// # Faults
+///
+/// | fault | `put`, `Counter::add` | `take` | `ack` |
+/// |---|---|---|---|
+/// | a request or reply is lost | is applied once, and succeeds | gets its claim; no other item stays claimed | is applied once, and succeeds |
+/// | a reply is lost, then the session expires | is applied once, and succeeds | continues in a new session | `SessionExpired` if it was not applied. If the item is gone, `OutcomeUnknown`; `ack_with` still knows the outcome |
+/// | a reply is lost, then no server is reachable | `OutcomeUnknown` after a minute | keeps waiting | `OutcomeUnknown` after two session timeouts |
+/// | the future is dropped, or the process is killed | is applied once or not at all | the item is free at once, or when the session expires; the attempt may count | the item is removed or given back |
+///
+/// With `with_max_attempts`, workers that fail during their `take` can use up an item's attempts, so that it is set
+/// aside without a delivery.
 #[derive(Clone)]
 #[doc(alias = "LockingQueue", alias = "DistributedQueue")]
 pub struct Queue {

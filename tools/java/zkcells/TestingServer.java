@@ -11,6 +11,19 @@ import java.util.List;
  * <p>It writes no files, so its data is lost on {@link #close}. A new {@code TestingServer} with the port and the
  * directory of a stopped one takes over that server's nodes and sessions when it starts. If their settings differ, it
  * throws {@link IllegalArgumentException} instead.
+ *
+ * <p>This class, {@link TestingCluster}, {@link InstanceSpec} and {@link TestingZooKeeperServer} differ from Curator's:
+ *
+ * <ul>
+ *   <li>The server is another process that writes no files, so data survives {@code stop()}, but never {@code close()}.
+ *   <li>The only system properties read are {@code readonlymode.enabled}, {@code znode.container.checkIntervalMs},
+ *       {@code jute.maxbuffer}, {@code zookeeper.enforceQuota}, {@code zookeeper.extendedTypesEnabled} and
+ *       {@code zookeeper.DigestAuthenticationProvider.superDigest}.
+ *   <li>The only supported custom properties are {@code minSessionTimeout}, {@code maxSessionTimeout}, {@code tickTime}
+ *       and {@code maxClientCnxns}, and the only hosts are 127.0.0.1 and {@code localhost}. Others cause an exception.
+ *       All members have the same settings.
+ *   <li>A few constructors and methods are missing, such as {@code makeSpecs} and {@code getQuorumPort}.
+ * </ul>
  */
 public class TestingServer extends Ensemble {
     /** The servers that have a process and are not closed. Guarded by {@link #LOCK}. */

@@ -25,6 +25,9 @@
 //! assert_eq!(reports[0].verdict, Verdict::Healthy);
 //! # Ok(()) }
 //! ```
+//!
+//! A health check commits a no-op transaction through each member, because `srvr`, `ruok` and `synced_followers` all
+//! look healthy for a member that was removed or whose disk has stalled.
 
 mod doctor;
 mod maintenance;

@@ -62,6 +62,28 @@ use crate::model::{Acl, CellState, Reply, Request, WriteOrder};
 /// called on the paused runtime. Use the connection only on that runtime. Once the runtime has created or called a
 /// [`ZkConn`](crate::ZkConn), all its deadlines use real time.
 ///
+/// This program needs Tokio's feature `test-util`. It waits an hour for a lock, but exits at once:
+///
+/// ```
+/// use std::time::Duration;
+/// use zkcells::{ErrorKind, MemoryEnsemble, recipes::Lock};
+///
+/// #[tokio::main(flavor = "current_thread", start_paused = true)]
+/// async fn main() -> zkcells::Result<()> {
+///     let ensemble = MemoryEnsemble::new();
+///     let holder = ensemble.connect();
+///     let guard = Lock::new(holder.clone(), "/lock").acquire().await?;
+///     let lock = Lock::new(ensemble.connect(), "/lock");
+///     let error = lock.acquire().within(Duration::from_secs(3600)).await.unwrap_err();
+///     assert_eq!(error.kind(), ErrorKind::Timeout);
+///
+///     holder.lose_connection();
+///     let _next = lock.acquire().await?; // after the holder's session has expired
+///     assert!(!guard.is_valid());
+///     Ok(())
+/// }
+/// ```
+///
 /// # Differences from ZooKeeper
 ///
 /// It imitates ZooKeeper 3.8.0, with these known differences:

@@ -5,6 +5,9 @@
 //!
 //! It runs on the thread of the client crate's task, so a request and its reply wake no further thread. The two
 //! tasks also wake each other, which saves a turn of the reactor in each direction.
+//!
+//! The local port of a TLS connection accepts only the same process. A shared secret cannot replace that check, because
+//! the client crate holds back its `auth` packets until SASL has finished.
 
 use std::fmt::Display;
 use std::future::poll_fn;

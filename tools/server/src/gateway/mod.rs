@@ -1,6 +1,6 @@
 //! The gateway: a ZooKeeper proxy that relays frames, and lets the servers decide.
 //!
-//! `etc/docs/gateway.md` is the guide. `etc/docs/read-port.md` explains the design, and states the rules to which the
+//! `etc/docs/gateway.md` is the guide. `ports::read_port` explains the design, and states the rules to which the
 //! comments here refer. A module imports only from those below it in this table.
 //!
 //! | module | question |
@@ -14,6 +14,23 @@
 //! | `cache` | How do readers share one session with a cell? |
 //! | `rate_limit` | Who must wait? |
 //! | `xids` | Which xid does a request have on a link? |
+//!
+//! # Decisions
+//!
+//! **The gateway relays frames.** With typed calls, it would have to reimplement ZooKeeper's ordering, watches and
+//! permissions.
+//!
+//! **The port for all cells is read-only.** If one session could write to several cells, a slow cell could cost a
+//! client its lock in another, and a restore could give a lock two holders.
+//!
+//! **Clients see a cell's outage as a disconnect**, because Curator's and Kazoo's caches stay empty after an error
+//! code.
+//!
+//! **A gateway that stops does not close the sessions of its cell ports.** A client assumes that it holds its lock
+//! until its session timeout, so closing the session could give the lock two holders.
+//!
+//! **`--dns` and `--metrics` do not need `--insecure`.** Their clients cannot authenticate, so the flag would always be
+//! set, which would disable the check for the other ports.
 
 mod cache;
 mod check;
@@ -110,6 +127,70 @@ const TIDY_INTERVAL: Duration = Duration::from_secs(5);
 /// assert_eq!(conn.children("/zk").await?.names, ["nyc", "sjc"]);
 /// # Ok(()) }
 /// ```
+///
+/// # Faults
+///
+/// No fault expires a session of the read port:
+///
+/// | fault | clients of the read port |
+/// |---|---|
+/// | a server fails, or the shared session expires | receive their events late. Clients with watches or requests on a dedicated session in that cell are disconnected |
+/// | a cell is down | get `ConnectionLoss` after half the session timeout, or earlier if a request for another cell is waiting. Clients with such a request or a watch there are disconnected |
+/// | a cell is wiped or restored | are disconnected if they watch it, and their watches fire, if the gateway notices |
+/// | the connection or the gateway fails | resume at any gateway, and receive the events that they missed |
+///
+/// A stale read can be older than an earlier `sync`. If it is also older than what a Rust client has seen at another
+/// gateway, its watch can miss that change after the next reconnect.
+///
+/// # Rare cases of the read port
+///
+/// - A client with stale reads stays connected even if another gateway could reach the cell, except for one reconnect
+///   when its gateway reaches no cell. After that, or if a request has failed, it must reconnect when the cell
+///   recovers.
+/// - If a cell rejects a read-port client's credentials, `AuthFailed` comes at the next request, not at `addAuth`.
+/// - To notice changed ACLs, the gateway rereads at most 2,000 watched nodes a second.
+/// - The read port can re-register watches without disconnecting the client. A node that is created and deleted
+///   meanwhile causes no event, and other events come in any order.
+/// - On the read port, the session id and the zxids in reply headers are the gateway's, whereas stats have the cell's
+///   zxids.
+///
+/// # The library as a client
+///
+/// - On the read port, reads are not merged, and can exceed `max_read_bytes`, because that port has its own limits.
+/// - A gateway hides its servers, so a lost write is not resent just because the server is standalone, or because its
+///   session has never had an ephemeral node or a lock.
+///
+/// # Rare cases of operation
+///
+/// - Before a cell port resumes a session in a cell with several addresses, it sends a `sync` through each server, to
+///   avoid stalled followers. That takes five round trips without TLS, and a temporary anonymous session on each
+///   server. Concurrent clients share this check. If no server passes it in about a second, as when commits stall, the
+///   session resumes on any server. After a timeout, the check is skipped for 3 s. It cannot detect a partitioned
+///   follower that has local sessions and requires authentication. A server that passes 100 ms after the others gets no
+///   resumed sessions. The check guards against duplicate or late writes, unless `addrs` names a load balancer.
+/// - At a server's `maxClientCnxns`, new connections fail. If a session resumes on a cell port, the gateway frees a
+///   read-port client's connection for it. It cannot free the connections of another gateway at the same IP address.
+/// - At its own connection limits, the gateway disconnects the newest read-port client to admit a cell-port client.
+/// - If a reload removes a host from `addrs`, clients of unlisted hosts reconnect and keep their sessions. All listed
+///   hosts must belong to one ensemble. `Gateway::reload` says which changes disconnect a cell's clients.
+/// - A cell is not served while its secret is unreadable, or while it has a client certificate and the gateway has
+///   neither `--client-ca` nor `--insecure`. The gateway logs that, the metrics and web UI show the cell as down, and
+///   `/v1/cells` shows an empty `address`.
+/// - If the gateway has a client certificate, anonymous clients cannot set an `auth` ACL, nor can SASL clients on
+///   servers before 3.7.
+/// - A cell port refuses to create `/zk/<its cell>` and `/zk/local`. Below such a node that already exists, writes
+///   succeed, because an application may use that tree on purpose.
+/// - A connect string may mix a cell's servers and its cell ports if both show the same node as `/`.
+/// - If a cell does not reply within 1 s, `zk top` and the Clients view show only the cell in place of its paths.
+///
+/// # Fixed limits
+///
+/// | what | limit | beyond it |
+/// |---|---|---|
+/// | total reply backlog, not counting each client's first 2 MiB | 256 MiB | the client that needs more is disconnected |
+/// | requests of a client | 1,024 or 1 MiB in flight, and as many queued | its requests and pings wait |
+/// | one reply | 64 MiB | `MarshallingError`, or a disconnect |
+/// | credentials of a read-port client | 64, of 16 KiB each | `AuthFailed` |
 #[must_use = "dropping it stops the server"]
 #[doc(alias = "zkocc")]
 #[doc(alias = "ZkReader")]

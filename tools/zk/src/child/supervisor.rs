@@ -7,6 +7,9 @@
 //! The supervisor exits when the job has ended. It kills the job when the pipe is closed or the deadline passes, so
 //! nothing runs without the lock if `zk` or its whole process group is killed or stopped. If the supervisor is killed
 //! instead, `zk` adopts the job and kills it.
+//!
+//! The parent-death signal cannot replace the supervisor. It would reach only one process, and none if `zk` is merely
+//! suspended.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;

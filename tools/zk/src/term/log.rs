@@ -2,7 +2,7 @@
 //!
 //! Without either, servers log at level info, and other subcommands print only the warnings of [`DefaultEvents`].
 //!
-//! Events of other crates are never logged: they may contain credentials or node data.
+//! Events of other crates are never logged, whatever `RUST_LOG` says: they may contain credentials or node data.
 
 use std::fmt::Write as _;
 use std::io::Write as _;

@@ -11,6 +11,9 @@
 //!    A commit gets more time, because if commits are slow, so is a dial, which needs one.
 //!
 //! Silence is counted in checks, not by the clock, so that a pause of this process does not count.
+//!
+//! A short timeout cannot replace the probe. It would break slow uploads, and would make all clients reconnect when a
+//! leader waits for its disk.
 
 use std::time::Duration;
 

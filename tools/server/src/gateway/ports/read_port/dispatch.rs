@@ -14,7 +14,7 @@
 //! | position | the [`ClientPosition`] in reply headers, which says up to which zxid the client has all events |
 //! | enforcing | a cell that rejects anonymous sessions |
 //!
-//! `etc/docs/read-port.md` states the rules and their time limits.
+//! The parent module states the rules and their time limits.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;

@@ -1,6 +1,6 @@
 //! A connection to the read port: a state machine without I/O, and the task that drives it.
 //!
-//! `etc/docs/read-port.md` explains the design. T is the client's session timeout.
+//! `etc/docs/gateway.md` says what clients see. T is the client's session timeout.
 //!
 //! A *link* is a connection to a server. A client has one *route* to each cell that it uses: either the *shared link*,
 //! whose session and cache serve many clients, or a *dedicated session* on a link of its own.
@@ -21,6 +21,59 @@
 //! | `dispatch`, `queue` | when a request starts, and on which link |
 //! | `scatter_gather`, `virtual_nodes`, `writes` | the replies to requests that no single cell serves |
 //! | `client`, `routes`, `session`, `clock` | the state that these share, as `Context` |
+//!
+//! # Design
+//!
+//! Two state machines without I/O make all decisions: a `Machine` for each client connection, and a `SharedLink` for
+//! each cell.
+//!
+//! A `sync` waits for the leader, so it goes through a second session on the same server, the *sync link*. It is
+//! complete when the shared link has seen the zxid of its reply.
+//!
+//! A session has no state beyond its connection, so any gateway can resume it: the session id is a hash of the
+//! password, and the client resends its credentials and watches. Each header zxid encodes a *position*: the last zxid
+//! seen in the first cell that the client has read, and a *tag* that identifies that cell's history.
+//!
+//! # The rules
+//!
+//! `tests/long broken-rules` breaks each rule in a copy of the source, and checks that a test fails.
+//!
+//! 1. **One route.** A client has one route to each cell: the shared link, or a dedicated session. A route catches up
+//!    with a `sync` before its first use, so a client never reads older data than it has seen, except in stale reads.
+//! 2. **One cell at a time.** A request starts when all earlier requests have replies, or were sent on the same link.
+//!    The reply to a ping keeps its position, too, unless an earlier request has waited a second, or a quarter of the
+//!    session timeout if that is less.
+//! 3. **Each cache entry is backed by real one-shot watches.** Rereading the node finds changes that raise no event.
+//! 4. **A read is served when it is first in its client's queue**, from the cache as it is then. After a `sync`, the
+//!    client uses no older entry.
+//! 5. **Events take effect at the shared link's next reply**, so the cache never shows half of a `multi`.
+//! 6. **The position tells any gateway which events a client has missed.** A restored watch is compared with that zxid
+//!    if the tags match and the cell is not behind it. Otherwise data and child watches fire.
+//! 7. **An outage is a disconnect.** The time limits are these:
+//!    - A request waits until the outage is T/2 old, or 1.25 ticks if it blocks a request for another cell. It then
+//!      gets `ConnectionLoss`, and the client is disconnected within T/3.
+//!    - A watcher is disconnected after T/2, or at once if its watches are lost.
+//!    - A failed `setWatches`, or a `sync` without a reply, disconnects its client after 2T/3.
+//!    - A client that has lost a request or a watch is disconnected again when the cell recovers.
+//!    - A client that gets stale reads waits at most 5 s for a cache miss, or 1 s if other requests are queued. It
+//!      stays connected until `--max-stale` expires or the cell recovers, except for one reconnect that announces
+//!      read-only mode.
+//! 8. **Bulk reads do not fill the shared link.**
+//! 9. **A node is cached only if it is watched, or read again within `--acl-bound`.**
+//! 10. **No write reaches a cell.** A non-sequential create costs one `exists`. Replies to repeated writes are delayed
+//!     by up to 0.5 s.
+//!
+//! # Bulk reads
+//!
+//! A client gets a dedicated session if it has pending reads of more than 16 nodes that no client has read recently.
+//! Large requests or multi-reads, large replies and restoring thousands of watches have the same effect.
+//!
+//! Without watches there, it returns to the shared link when it is idle for 10 s, or repeats its reads. If the cell has
+//! no spare connection, the client stays on the shared link, with multi-reads of up to 16 nodes.
+//!
+//! # The simulation
+//!
+//! `cargo test -p zkcells-server simulation` runs the real gateway with simulated sockets, cells, clients and faults.
 
 mod client;
 mod clock;
