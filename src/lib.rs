@@ -155,6 +155,24 @@ pub mod telemetry;
 pub mod tree;
 pub mod view;
 /// What only programs that come from Vitess's package `go/zk` need.
+///
+/// # Where the behaviour differs
+///
+/// - A lock does not outlive its process, and dropping its guard releases it.
+/// - A PID node does not replace an old node, unless you choose `PidPolicy::Replace`.
+/// - A leader keeps leading if another client writes `leader`. `Election::run` restores that node if it is deleted or
+///   cleared, but `campaign` and `zk elect` do not. While the node has foreign data, no new leader is elected.
+/// - `wildcard::resolve` returns only nodes that exist. Vitess returns literal paths unchecked. Unreachable cells are
+///   listed beside the result, which is an error only if no cell replies. `{a,b}` matches `a` or `b`, unless you use
+///   `wildcard::escape`.
+/// - Cell names may contain `-`.
+/// - A trailing slash is `BadPath`, except in a sequential `create`.
+/// - The prefix is always `/zk`. `MountedConn` shows a cell without it.
+/// - `tree::put` always creates missing parents, whereas `retry_change` never does. Both refuse ephemeral modes.
+/// - `remove_all` ignores versions; `remove_all_if` takes an expected version.
+/// - A `GlobalConn` covers one subtree of one source ensemble, which [mirrors](crate::mirror) copy to the others. The
+///   copies are read-only, have their own paths and versions, and by default lack ephemeral nodes. Reads use only the
+///   source, unless you call `with_compared_reads`.
 pub mod vitess {
     pub use crate::cells::subprocess::Subprocess;
     pub use crate::model::{PERM_DIRECTORY, PERM_FILE, is_directory};
@@ -196,7 +214,3 @@ mod recipes_guide {}
 #[cfg(all(doctest, feature = "cache"))]
 #[doc = include_str!("../etc/docs/outages.md")]
 mod outages_guide {}
-
-#[cfg(doctest)]
-#[doc = include_str!("../etc/docs/tutorial.md")]
-mod tutorial {}

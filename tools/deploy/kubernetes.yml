@@ -1,4 +1,4 @@
-# Three gateways per cell, for Kubernetes 1.30 or later. etc/docs/compatibility.md says how this file was checked.
+# Three gateways per cell, for Kubernetes 1.30 or later. etc/docs/measurements.md says how this file was checked.
 # Set the image, the cells and ZK_CLIENT_LOCAL_CELL, and then run:
 #
 #   kubectl create secret tls zkcells-tls --cert gateway.pem --key gateway.key

@@ -7,7 +7,7 @@
 //! | SIGPIPE is suppressed for | each thread | each socket | nothing |
 //! | other processes are seen through | `/proc` | `ps` | the crate `sysinfo` |
 //!
-//! `etc/docs/systems.md` explains what that means for users.
+//! `etc/docs/configuration.md` explains what that means for users.
 //!
 //! This is the only crate with `unsafe` code: one block borrows a descriptor by its number, and one blocks SIGPIPE.
 

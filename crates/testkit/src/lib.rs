@@ -13,7 +13,3 @@ pub mod support;
 
 pub use self::polling::UntilStalled;
 pub use self::spy::Spy;
-
-#[cfg(doctest)]
-#[doc = include_str!("../../../etc/docs/testing.md")]
-mod guide {}

@@ -21,8 +21,8 @@ fn source(directory: &Path) -> String {
 fn each_name_of_vitess_is_an_alias_or_explained() {
     let root = Path::new(env!("ZKCELLS_REPOSITORY"));
     let source = ["src", "crates", "tools"].map(|folder| source(&root.join(folder))).concat();
-    let table = root.join("etc/docs/vitess.md");
-    let table = fs::read_to_string(table).unwrap();
+    let guide = fs::read_to_string(root.join("etc/docs/migrating.md")).unwrap();
+    let (_, table) = guide.split_once("\n## Coming from Vitess\n").unwrap();
     let explained: Vec<&str> =
         table.lines().filter_map(|line| line.strip_prefix("| ")?.split(" | ").next()).collect();
     for name in include_str!("../../data/vitess-names").split_whitespace() {
@@ -30,7 +30,7 @@ fn each_name_of_vitess_is_an_alias_or_explained() {
         let is_explained = explained.iter().any(|names| names.contains(&format!("`{name}`")));
         assert!(
             is_alias != is_explained,
-            "{name}: alias {is_alias}, in etc/docs/vitess.md {is_explained}"
+            "{name}: alias {is_alias}, in etc/docs/migrating.md {is_explained}"
         );
     }
 }

@@ -61,7 +61,7 @@ fn the_promises_of_the_library_name_no_tool() {
         // A phrase can span two lines.
         let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
         for phrase in ["`zk`", "`zk ", "`--", "gateway", "read port", "cell port", "web UI"] {
-            assert!(!text.contains(phrase), "move {phrase:?} from {page} to tool-promises.md");
+            assert!(!text.contains(phrase), "move {phrase:?} from {page} to the page of that tool");
         }
     }
 }

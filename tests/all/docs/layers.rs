@@ -1,4 +1,4 @@
-//! The shape of the source, as etc/docs/architecture.md describes it.
+//! The shape of the source, as etc/docs/maintainers.md describes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,4 +1,4 @@
-//! The commits, requests and bytes of each role. `etc/docs/outages.md` shows them to users, for default sessions.
+//! The commits, requests and bytes of each role. `etc/docs/measurements.md` shows them for default sessions.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

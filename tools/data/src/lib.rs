@@ -16,10 +16,6 @@ pub use self::path_filter::PathFilter;
 #[doc = include_str!("../../../etc/docs/backups.md")]
 mod backups_guide {}
 
-#[cfg(doctest)]
-#[doc = include_str!("../../../etc/docs/data-directories.md")]
-mod data_directories_guide {}
-
 #[cfg(not(feature = "zstd"))]
 fn no_zstd() -> std::io::Error {
     let why = "this build has no zstd; build zk with the feature backups";

@@ -38,7 +38,7 @@ listen zookeeper
 
 
 def guide():
-    section = Path("etc/docs/production.md").read_text().split("## Put a load balancer in front")[1]
+    section = Path("etc/docs/gateway.md").read_text().split("## Put a load balancer in front")[1]
     return re.search(r"```text\n(.*?)```", section, re.S)[1]
 
 

@@ -272,7 +272,7 @@ mod tests {
     fn the_arguments_in_the_deployment_files_are_valid_and_secure() {
         let units = [
             include_str!("../../deploy/zk-gateway.service"),
-            include_str!("../../../etc/docs/production.md"),
+            include_str!("../../../etc/docs/gateway.md"),
         ];
         let lines = units.map(|unit| between(unit, "ExecStart=/usr/bin/zkcells ", '\n'));
         let manifests = include_str!("../../deploy/kubernetes.yml");

@@ -1,4 +1,4 @@
-//! Reads the snapshots and transaction logs of ZooKeeper. The guide is `etc/docs/data-directories.md`.
+//! Reads the snapshots and transaction logs of ZooKeeper. The guide is `etc/docs/backups.md`.
 
 mod commits;
 mod conn;

@@ -3,6 +3,8 @@
 //! A `console` block is a transcript as a terminal shows it, with standard error among standard output. The blocks
 //! of one file run in order, on three empty in-memory servers named like the cells of `cells/up`. A block marked
 //! `json NAME` is saved as the file `NAME` for the commands after it. `BLESS=1` rewrites the expected output.
+//!
+//! After a line `<!-- new servers -->`, the blocks start again with empty servers, files and journal.
 
 use std::fs;
 use std::process::Command;
@@ -58,6 +60,7 @@ fn with_actual_output(text: &str) -> String {
 fn console_examples_print_what_the_guides_show() {
     for file in markdown_files() {
         let text = fs::read_to_string(&file).unwrap();
-        transcript::compare(&file, &text, &with_actual_output(&text));
+        let parts = text.split_inclusive("<!-- new servers -->\n");
+        transcript::compare(&file, &text, &parts.map(with_actual_output).collect::<String>());
     }
 }

@@ -130,12 +130,9 @@ impl Drop for MirrorProcess {
 }
 
 #[test]
-fn the_programs_of_the_guide_are_the_examples() {
-    let examples = ["motd", "mirror"].map(|name| {
-        let text = fs::read_to_string(repository().join(format!("examples/{name}.rs"))).unwrap();
-        text.split_once("\n\n").unwrap().1.to_string()
-    });
-    assert_eq!(blocks("rust"), examples);
+fn the_program_of_the_guide_is_the_example() {
+    let example = fs::read_to_string(repository().join("examples/motd.rs")).unwrap();
+    assert_eq!(blocks("rust"), [example.split_once("\n\n").unwrap().1]);
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Runs the commands of `etc/docs/moving.md` against real servers.
+//! Runs the commands of "Move a cell to its own servers" in `etc/docs/backups.md` against real servers.
 
 use std::fs;
 
@@ -20,11 +20,12 @@ const PRINT_TREE: &str = "for node in config secret jobs; do
     app cat /zk/app/$node; app acl get /zk/app/$node; app stat /zk/app/$node
 done";
 
-/// Returns the code block of the guide that contains `text`.
+/// Returns the code block of the section that contains `text`.
 fn block(text: &str) -> String {
     let guide =
-        fs::read_to_string(concat!(env!("ZKCELLS_REPOSITORY"), "/etc/docs/moving.md")).unwrap();
-    let found = guide.split("```").skip(1).step_by(2).find(|block| block.contains(text));
+        fs::read_to_string(concat!(env!("ZKCELLS_REPOSITORY"), "/etc/docs/backups.md")).unwrap();
+    let (_, section) = guide.split_once("\n## Move a cell to its own servers\n").unwrap();
+    let found = section.split("```").skip(1).step_by(2).find(|block| block.contains(text));
     found.unwrap().split_once('\n').unwrap().1.into()
 }
 
