@@ -100,6 +100,7 @@
 //!   it.
 //! - If an undo is interrupted just as it restores the only top node of a tree, the next attempt needs `--other-tree`.
 //! - If a node's data has changed, undo does not restore a more permissive ACL, which could expose the new data.
+//! - The undo of a completed move keeps the copies if the source has been restored to older data.
 
 mod acls;
 mod apply;
