@@ -4,7 +4,8 @@
 //!
 //! The server is the cell `nyc` in `ZK_CLIENT_CONFIG`, or else a local server. A proxy adds the distance. The rounds of
 //! the clients alternate, and the table has their medians. Each round has a new session, because chance decides for each
-//! connection whether the client crate batches its writes.
+//! connection whether the client crate batches its writes. In version 0.11.2, a memory address selects the first branch
+//! of its `select!`, and requests are batched only if that branch receives them.
 //!
 //! The column "direct" is a `MetaConn` without a tunnel. The ratio compares the default with the bare crate.
 //!
