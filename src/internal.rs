@@ -93,7 +93,7 @@ pub mod tree {
     pub use crate::tree::read::{
         BatchReader, NODES_PER_REQUEST, NODES_PER_ROUND_TRIP, Window, read_batch, read_sized,
     };
-    pub use crate::tree::scan::{concat_scans, read_entries, scan_all};
+    pub use crate::tree::scan::{ScanFilter, concat_scans, read_entries, scan_all, scan_filtered};
 
     // Heuristics that recognize cells and the nodes of servers. Mirrors, diffs and backups must agree on them.
     pub use crate::tree::topology::{CellList, Reserved, is_mount, looks_virtual};

@@ -25,8 +25,8 @@ use parking_lot::Mutex;
 
 use super::Pending;
 use crate::model::{
-    CreateOptions, Error, ErrorKind, LeaveWatch, MultiOp, Op, Provenance, Read, ReadReply, Reply,
-    Request, Result, Scheduling, ZkPath,
+    CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, LeaveWatch, MultiOp, Op, Provenance, Read,
+    ReadReply, Reply, Request, Result, Scheduling, ZkPath,
 };
 use crate::runtime::join::join_all;
 
@@ -144,7 +144,11 @@ impl Root {
             return reply;
         }
         let provenance = Provenance::default();
-        let exists = Request { provenance: Some(provenance.clone()), ..exists };
+        let mut exists = Request { provenance: Some(provenance.clone()), ..exists };
+        // The caller of a scan may have paused since the reply.
+        if exists.has_timeout_per_reply && exists.deadline().is_past() {
+            exists = exists.with_timeout(DEFAULT_TIMEOUT);
+        }
         let found = match &self.kind {
             RootKind::Cell(lookup) => lookup(exists).await,
             _ => shows_node(send(exists).await),

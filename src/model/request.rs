@@ -64,7 +64,11 @@ pub struct Request {
     pub(crate) scheduling: Scheduling,
     /// The size of the reply for each node that it reads, if the caller has seen their stats.
     pub(crate) node_size: Option<SizeEstimate>,
+    /// The most names that its lists may have beyond `node_size`, together with all requests that share this value.
+    pub(crate) unseen_names: Option<Arc<usize>>,
     pub(crate) allowance: Option<Allowance>,
+    /// Whether other reads of its scan are in flight. Even a short one is then paced, or many could fill the link.
+    pub(crate) is_pipelined: bool,
     /// Set if the reply will be remembered for as long as requests take the same route.
     pub(crate) provenance: Option<Provenance>,
     /// Set if it is a step of an operation that must not continue in another cell or root after the configuration is
@@ -101,19 +105,30 @@ pub(crate) enum Scheduling {
 ///
 /// The connection keeps the count, because replies also arrive while their reader is not polled.
 #[derive(Clone, Debug)]
-pub(crate) struct Allowance(Arc<AtomicIsize>);
+pub(crate) struct Allowance {
+    left: Arc<AtomicIsize>,
+    total: isize,
+}
 
 impl Allowance {
     pub(crate) fn new(bytes: usize) -> Self {
-        Allowance(Arc::new(bytes.cast_signed().into()))
+        let total = bytes.cast_signed();
+        Allowance { left: Arc::new(total.into()), total }
     }
 
     pub(crate) fn spend(&self, bytes: usize) {
-        self.0.fetch_sub(bytes.cast_signed(), Ordering::Relaxed);
+        self.left.fetch_sub(bytes.cast_signed(), Ordering::Relaxed);
+    }
+
+    /// Returns `bytes` that no longer wait. A spent allowance stays spent, so that it explains the reads that failed.
+    pub(crate) fn refund(&self, bytes: usize) {
+        let add = |left: isize| (left > 0).then(|| self.total.min(left + bytes.cast_signed()));
+        // It fails only if the allowance is spent.
+        let _ = self.left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
     }
 
     pub(crate) fn is_spent(&self) -> bool {
-        self.0.load(Ordering::Relaxed) <= 0
+        self.left.load(Ordering::Relaxed) <= 0
     }
 }
 
@@ -211,6 +226,8 @@ pub enum Op {
     Ephemerals,
     /// Lists the identities of the session that serves the path.
     WhoAmI,
+    /// Counts all descendants of a node, to bound their lists. A connection may decline, as it does for a near server.
+    CountDescendants,
     /// Several reads, each with its own result.
     ReadMany(Vec<Read>),
     /// Several writes, applied together or not at all.
@@ -271,6 +288,7 @@ impl Op {
             Op::SetAcl { .. } => "set_acl",
             Op::Ephemerals => "ephemerals",
             Op::WhoAmI => "who_am_i",
+            Op::CountDescendants => "count_descendants",
             Op::ReadMany(_) => "read_many",
             Op::Multi(_) => "multi",
             Op::Sync => "sync",
@@ -407,6 +425,8 @@ pub enum Reply {
     Paths(Vec<ZkPath>),
     /// Reply to [`Op::WhoAmI`], sorted.
     Identities(Vec<Identity>),
+    /// Reply to [`Op::CountDescendants`]; `None` if the connection has declined.
+    Count(Option<usize>),
     /// Reply to [`Op::ReadMany`], in the order of the reads.
     Many(Vec<Result<ReadReply>>),
     /// Reply to [`Op::Multi`], in the order of the operations.
@@ -490,7 +510,9 @@ impl Request {
             fails_fast: false,
             scheduling: Scheduling::Single,
             node_size: None,
+            unseen_names: None,
             allowance: None,
+            is_pipelined: false,
             provenance: None,
             pin: None,
             is_reorderable: false,
@@ -510,6 +532,7 @@ impl Request {
             scheduling: if op.is_plain_read() { self.scheduling } else { Scheduling::Single },
             turn: self.turn.clone().filter(|_| op.is_write()),
             lease: self.lease.clone(),
+            unseen_names: self.unseen_names.clone(),
             allowance: self.allowance.clone(),
             provenance: self.provenance.clone(),
             pin: self.pin.clone(),

@@ -5,7 +5,8 @@ use bytes::Bytes;
 use super::read::{BatchReader, Window};
 use crate::conn::Conn;
 use crate::model::{
-    Acl, CreateOptions, Error, ErrorKind, MultiOp, Perms, Read, ReadReply, Result, ZkPath,
+    Acl, BindingPin, CreateOptions, Error, ErrorKind, MultiOp, Perms, Read, ReadReply, Request,
+    Result, ZkPath,
 };
 
 /// Returns the ancestors of `path`, from its parent upwards, without the root.
@@ -115,7 +116,11 @@ pub(super) async fn exist(
     let mut exists = Vec::with_capacity(paths.len());
     let reads = paths.iter().cloned().map(Read::Exists).collect();
     // Several batches of writes call this at the same time.
-    let mut reader = BatchReader::new(conn, reads, Window { batches: 1, ..Window::BULK }).pinned();
+    // The replies decide what is written, so they bypass caches.
+    let pin = BindingPin::default();
+    let pinned = |request: Request| request.pinned(&pin);
+    let window = Window { batches: 1, ..Window::BULK };
+    let mut reader = BatchReader::new(conn, reads, window).adjusted(&pinned);
     while let Some(batch) = reader.next().await {
         for (path, reply) in
             batch.paths.iter().zip(batch.replies.map_err(|err| err.with_op(operation))?)

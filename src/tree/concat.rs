@@ -9,25 +9,42 @@ use futures::stream::{self, BoxStream, Fuse, Stream, StreamExt as _};
 const MAX_READ_AHEAD_BYTES: usize = 1 << 20;
 
 /// A stream, with the items that it has yielded before its turn.
-struct Started<S: Stream> {
+pub(super) struct ReadAhead<S: Stream> {
     stream: Fuse<S>,
     buffer: VecDeque<S::Item>,
     bytes: usize,
+    heap_size: fn(&S::Item) -> usize,
 }
 
-impl<S: Stream + Unpin> Started<S> {
-    fn read_ahead(
-        &mut self,
-        cx: &mut Context<'_>,
-        max_bytes: usize,
-        heap_size: fn(&S::Item) -> usize,
-    ) {
+impl<S: Stream + Unpin> ReadAhead<S> {
+    pub(super) fn new(stream: S, heap_size: fn(&S::Item) -> usize) -> Self {
+        ReadAhead { stream: stream.fuse(), buffer: VecDeque::new(), bytes: 0, heap_size }
+    }
+
+    /// Takes items until the stream waits, or `max_bytes` are buffered.
+    pub(super) fn fill(&mut self, cx: &mut Context<'_>, max_bytes: usize) {
         while self.bytes < max_bytes
             && let Poll::Ready(Some(item)) = self.stream.poll_next_unpin(cx)
         {
-            self.bytes += size_of::<S::Item>() + heap_size(&item);
+            self.bytes += self.size_of(&item);
             self.buffer.push_back(item);
         }
+    }
+
+    /// Whether `poll_next` is ready. If not, the task is woken when it may be.
+    pub(super) fn is_ready(&mut self, cx: &mut Context<'_>) -> bool {
+        self.fill(cx, 1);
+        !self.buffer.is_empty() || self.stream.is_done()
+    }
+
+    pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<S::Item>> {
+        let Some(item) = self.buffer.pop_front() else { return self.stream.poll_next_unpin(cx) };
+        self.bytes -= self.size_of(&item);
+        Poll::Ready(Some(item))
+    }
+
+    fn size_of(&self, item: &S::Item) -> usize {
+        size_of::<S::Item>() + (self.heap_size)(item)
     }
 }
 
@@ -44,25 +61,17 @@ where
     S::Item: Send + 'a,
 {
     let mut waiting = Iterator::fuse(streams);
-    let mut started: VecDeque<Started<S>> = VecDeque::new();
+    let mut started: VecDeque<ReadAhead<S>> = VecDeque::new();
     let mut index = 0;
     let items = stream::poll_fn(move |cx| {
         loop {
             while started.len() < concurrency
                 && let Some(stream) = waiting.next()
             {
-                started.push_back(Started {
-                    stream: stream.fuse(),
-                    buffer: VecDeque::new(),
-                    bytes: 0,
-                });
+                started.push_back(ReadAhead::new(stream, heap_size));
             }
             let Some(current) = started.front_mut() else { return Poll::Ready(None) };
-            let next = match current.buffer.pop_front() {
-                None => current.stream.poll_next_unpin(cx),
-                buffered => Poll::Ready(buffered),
-            };
-            match next {
+            match current.poll_next(cx) {
                 Poll::Ready(Some(item)) => return Poll::Ready(Some((index, item))),
                 Poll::Ready(None) => {
                     started.pop_front();
@@ -71,7 +80,7 @@ where
                 Poll::Pending => {
                     let max_bytes = concurrency * MAX_READ_AHEAD_BYTES / started.len();
                     for later in started.iter_mut().skip(1) {
-                        later.read_ahead(cx, max_bytes, heap_size);
+                        later.fill(cx, max_bytes);
                     }
                     return Poll::Pending;
                 }

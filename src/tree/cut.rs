@@ -39,13 +39,13 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::read::{MAX_PENDING_BYTES, NODES_PER_REQUEST};
-use super::scan::{Entry, get_all};
+use super::read::{MAX_PENDING_BYTES, NODES_PER_REQUEST, read_sized_at};
+use super::scan::{Entry, entry_of};
 use super::scope::Scope;
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{
-    Acl, Error, ErrorKind, EventKind, Op, Read, ReadReply, Reply, Request, Result, Stat, TreeEvent,
-    ZkPath, if_exists,
+    Acl, Error, ErrorKind, EventKind, Moment, Op, Read, ReadReply, Reply, Request, Result, Stat,
+    TreeEvent, ZkPath, if_exists,
 };
 
 /// How many rounds one cut may take.
@@ -65,7 +65,7 @@ const MAX_UNKNOWN_SIZES: usize = 8;
 /// The most nodes that are read by their sizes in earlier cuts, if those are kept. Each may have grown to 1 MB.
 const MAX_EARLIER_SIZES: usize = 32;
 /// The number of paths in a round of ordinary reads.
-const SHRINK_PATHS: usize = 1000;
+const SHRINK_PATHS: usize = 2000;
 /// The most paths in a multi-read that counts as small.
 const CHUNK_PATHS: usize = 256;
 /// The most paths whose events or values are remembered.
@@ -285,6 +285,21 @@ impl KnownNodes {
     }
 }
 
+/// The sizes of the data of some nodes.
+struct Sizes {
+    /// The last known ones in any order, without a few unknown ones.
+    all: Vec<usize>,
+    /// Those that were just read, so that the connection need not ask for them again.
+    fresh: HashMap<ZkPath, usize>,
+    at: Moment,
+}
+
+impl Sizes {
+    fn new() -> Self {
+        Sizes { all: Vec::new(), fresh: HashMap::new(), at: Moment::now() }
+    }
+}
+
 /// What the rounds of one cut have learned.
 struct HotPaths {
     /// The paths that were late, and whose value at the cut was unknown.
@@ -416,7 +431,7 @@ impl Tracker {
             // The sizes are checked last, because finding them may cost requests.
             if is_worth_shrinking
                 || !fits_one_request(&dirty)
-                || self.sizes(conn, &dirty).await?.iter().sum::<usize>() > MAX_REPLY_BYTES
+                || self.sizes(conn, &dirty).await?.all.iter().sum::<usize>() > MAX_REPLY_BYTES
             {
                 last_shrunk = dirty.len();
                 hot = HotPaths::new(&self.full);
@@ -479,17 +494,17 @@ impl Tracker {
         self.events.lock().gap.map_or(Ok(()), |why| Err(self.contended(why)))
     }
 
-    /// Returns the last known data sizes of `paths` in any order, without a few unknown ones.
-    async fn sizes(&mut self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<usize>> {
+    /// Returns the data sizes of `paths`.
+    async fn sizes(&mut self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<Sizes> {
         // A size from an earlier cut may be far too low, so it counts only in a small multi-read.
         let trusts_earlier = self.known.acls.max_kept > 0 && paths.len() <= MAX_EARLIER_SIZES;
-        let mut sizes = Vec::new();
+        let mut sizes = Sizes::new();
         let mut reads = Vec::new();
         for path in paths {
             match (self.known.values.get(path), self.known.acls.by_path.get(path)) {
-                (Some(value), _) => sizes.push(size(value)),
+                (Some(value), _) => sizes.all.push(size(value)),
                 (None, Some((_, stat))) if trusts_earlier => {
-                    sizes.push(stat.data_length.unsigned_abs() as usize);
+                    sizes.all.push(stat.data_bytes());
                 }
                 (None, _) => reads.push(Read::Exists(path.clone())),
             }
@@ -498,10 +513,11 @@ impl Tracker {
             return Ok(sizes);
         }
         self.spend(reads.len().div_ceil(NODES_PER_REQUEST), paths)?;
-        for reply in conn.read_many(reads).await? {
+        for (read, reply) in reads.iter().zip(conn.read_many(reads.clone()).await?) {
             match reply {
                 Ok(ReadReply::Exists(Some(stat))) => {
-                    sizes.push(stat.data_length.unsigned_abs() as usize)
+                    sizes.all.push(stat.data_bytes());
+                    sizes.fresh.insert(read.path().clone(), stat.data_bytes());
                 }
                 Err(err) if !is_about_node(&err) => return Err(err),
                 _ => {}
@@ -511,11 +527,19 @@ impl Tracker {
     }
 
     /// Reads `paths` with ordinary requests. A node is `None` if its ACL belongs to another time than its data.
-    async fn read(&mut self, conn: &dyn Conn, paths: &[ZkPath]) -> Result<Vec<Option<Value>>> {
+    async fn read(
+        &mut self,
+        conn: &dyn Conn,
+        paths: &[ZkPath],
+        sizes: &Sizes,
+    ) -> Result<Vec<Option<Value>>> {
         self.spend(paths.len().div_ceil(NODES_PER_REQUEST), paths)?;
         let acls = self.request_acls(conn, paths)?;
-        let values = get_all(conn, paths).await.into_iter().map(if_exists).collect();
-        with_acls(values, acls).await
+        let reads = paths.iter().map(|it| (Read::Get(it.clone()), sizes.fresh.get(it).copied()));
+        let replies = read_sized_at(conn, reads.collect(), sizes.at, &|request| request).await;
+        let values =
+            paths.iter().zip(replies).map(|(path, reply)| if_exists(entry_of(path, reply)));
+        with_acls(values.collect(), acls).await
     }
 
     /// Reads the marked paths one chunk after another. Each is clean then, until its next event.
@@ -523,8 +547,8 @@ impl Tracker {
         let paths: Vec<_> = self.known.marked.iter().cloned().collect();
         for paths in paths.chunks(SHRINK_PATHS) {
             let sizes = self.sizes(conn, paths).await?;
-            for chunk in paths.chunks(chunk_length(sizes)) {
-                for (path, value) in chunk.iter().zip(self.read(conn, chunk).await?) {
+            for chunk in paths.chunks(chunk_length(sizes.all.clone())) {
+                for (path, value) in chunk.iter().zip(self.read(conn, chunk, &sizes).await?) {
                     self.known.store(path, value);
                     self.check_size()?;
                 }
@@ -585,7 +609,7 @@ impl Tracker {
         before.retain(|path, _| dirty.binary_search(path).is_err());
         self.known.acls.forget_replaced(&before);
         let paths: Vec<_> = before.keys().cloned().collect();
-        let values = self.read(conn, &paths).await?;
+        let values = self.read(conn, &paths, &Sizes::new()).await?;
         let events = self.events.lock();
         let mut late = Vec::new();
         for ((path, before), value) in before.into_iter().zip(values) {

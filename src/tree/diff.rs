@@ -13,9 +13,10 @@ use std::task::{Context, Poll};
 use futures::future::{self, join};
 use futures::stream::{self, BoxStream, Stream, StreamExt as _, TryStreamExt as _};
 
+use super::concat::ReadAhead;
 use super::keeper::{Counters, check_counters};
 use super::owning::owning;
-use super::scan::{Entry, EntryStream, ScanOptions, scan_all};
+use super::scan::{Entry, EntryStream, ScanOptions, heap_size, scan_all};
 use super::scope::{Scope, rebase_all};
 use super::topology::Reserved;
 use super::versions::Versions;
@@ -23,10 +24,13 @@ use super::walk::depth_first;
 use crate::conn::Conn;
 use crate::model::{Acl, Error, ErrorKind, IntoPath, Rebase, Result, ZkPath, null};
 
+/// How much one side may read while the other one waits.
+const MAX_LEAD_BYTES: usize = 8 << 20;
+
 /// Returns the nodes in which the subtree `target_path` differs from `source_path`, in the order of a scan.
 ///
 /// The subtrees may be on different connections. The stream keeps both connections, so it borrows nothing. It needs as
-/// much memory as two [scans](super::scan()), and like them it is not a snapshot.
+/// much memory as two [scans](super::scan()), and up to 8 MiB more for each side. Like them, it is not a snapshot.
 ///
 /// Ephemeral nodes count as missing. Zxids and times are not compared. At the top of an ensemble, `/zookeeper` and
 /// `/zkcells` are left out, and so is `/keeper` on ClickHouse Keeper.
@@ -297,8 +301,8 @@ async fn open_pairs<'a>(
             future::ready(!entry.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoNode))
         });
     let merge = Merge {
-        source: MergeSide { entries: source.fuse(), to_target: Some(to_target), head: None },
-        target: MergeSide { entries: target.boxed().fuse(), to_target: None, head: None },
+        source: MergeSide::new(source, Some(to_target)),
+        target: MergeSide::new(target.boxed(), None),
         unreadable: None,
         counters,
     };
@@ -319,8 +323,22 @@ struct Merge<'a> {
 }
 
 impl Merge<'_> {
+    /// Waits until both sides have a node or have ended. Meanwhile the faster side goes on reading.
+    fn poll_sides(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut sides = [&mut self.source, &mut self.target];
+        let ready = sides.each_mut().map(|side| side.head.is_some() || side.entries.is_ready(cx));
+        if ready == [true; 2] {
+            return Poll::Ready(());
+        }
+        for (side, _) in sides.into_iter().zip(ready).filter(|(_, is_ready)| *is_ready) {
+            side.entries.fill(cx, MAX_LEAD_BYTES);
+        }
+        Poll::Pending
+    }
+
     /// Returns the next pair or unreadable subtree. The outer error aborts the comparison.
     async fn next(&mut self) -> Result<Option<Result<Pair>>> {
+        future::poll_fn(|cx| self.poll_sides(cx)).await;
         let skip = self.unreadable.as_ref();
         let (source, target) = join(self.source.peek(skip), self.target.peek(skip)).await;
         let (order, path) = match (source?, target?) {
@@ -355,14 +373,18 @@ impl Merge<'_> {
 
 /// One input stream of a `Merge`, with one node of lookahead.
 struct MergeSide<'a> {
-    entries: stream::Fuse<EntryStream<'a>>,
+    entries: ReadAhead<EntryStream<'a>>,
     /// Maps this side's paths to the target's paths; `None` for the target itself.
     to_target: Option<Rebase>,
     /// The next node, and its path in the target.
     head: Option<(ZkPath, Result<Entry>)>,
 }
 
-impl MergeSide<'_> {
+impl<'a> MergeSide<'a> {
+    fn new(entries: EntryStream<'a>, to_target: Option<Rebase>) -> Self {
+        MergeSide { entries: ReadAhead::new(entries, heap_size), to_target, head: None }
+    }
+
     /// Returns the path in the target of the next node outside of `skip`.
     async fn peek(&mut self, skip: Option<&ZkPath>) -> Result<Option<ZkPath>> {
         loop {
@@ -370,7 +392,8 @@ impl MergeSide<'_> {
             if let Some((path, _)) = &self.head {
                 return Ok(Some(path.clone()));
             }
-            let Some(entry) = self.entries.next().await else { return Ok(None) };
+            let next = future::poll_fn(|cx| self.entries.poll_next(cx));
+            let Some(entry) = next.await else { return Ok(None) };
             let path = match &entry {
                 Ok(entry) => entry.path.clone(),
                 Err(err) if err.kind() == ErrorKind::NoAuth => ZkPath::new(err.path())?,

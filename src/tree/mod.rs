@@ -23,6 +23,7 @@
 
 pub(crate) mod ancestors;
 pub(crate) mod batch;
+pub(crate) mod census;
 pub(crate) mod concat;
 pub(crate) mod create;
 mod create_many;

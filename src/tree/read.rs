@@ -11,8 +11,7 @@ use futures::stream::{FuturesOrdered, StreamExt as _};
 
 use crate::conn::{Conn, Pending};
 use crate::model::{
-    Allowance, BindingPin, Error, Moment, Op, Read, ReadReply, Reply, Request, Result, Scheduling,
-    SizeEstimate, ZkPath,
+    Error, Moment, Op, Read, ReadReply, Reply, Request, Result, Scheduling, SizeEstimate, ZkPath,
 };
 use crate::runtime::join::join_all;
 
@@ -46,11 +45,17 @@ impl Window {
     /// For any number of reads. One batch gets its sizes while another gets its data, and the third is ready to follow.
     pub const BULK: Window = Window { reads: 1000, batches: 3 };
 
+    /// For lists that a count bounds. A connection with default options has about 4,000 of them in flight.
+    pub(crate) const COUNTED: Window = Window { reads: 1000, batches: 6 };
+
     /// For data of unknown size. The batches are short, so that a caller which has too much data can stop soon.
     pub(crate) const DATA: Window = Window { reads: 128, batches: 16 };
 }
 
 type Replies = Vec<Result<ReadReply>>;
+
+/// Changes each request of a reader.
+type Adjust<'a> = &'a (dyn Fn(Request) -> Request + Sync);
 
 /// The path of a read, and its reply.
 type PathReply = (ZkPath, Result<ReadReply>);
@@ -60,18 +65,13 @@ pub fn read_batch(conn: &dyn Conn, reads: Vec<Read>) -> Pending<Replies> {
     send_batch(conn, reads, |request| Request { scheduling: Scheduling::Short, ..request })
 }
 
-/// Like [`read_batch`], for nodes of at most `size`. If the whole batch fails, each read gets that error.
+/// Like [`read_batch`], as a part of a scan. If the whole batch fails, each read gets that error.
 pub(super) async fn read_each(
     conn: &dyn Conn,
     reads: Vec<Read>,
-    size: Option<SizeEstimate>,
+    adjust: impl FnOnce(Request) -> Request,
 ) -> Replies {
-    let replies = send_batch(conn, reads.clone(), |it| Request {
-        scheduling: Scheduling::Scan,
-        node_size: size,
-        ..it
-    })
-    .await;
+    let replies = send_batch(conn, reads.clone(), |it| adjust(it.in_scan())).await;
     replies
         .unwrap_or_else(|err| reads.iter().map(|read| Err(err.clone().at(read.path()))).collect())
 }
@@ -80,7 +80,16 @@ pub(super) async fn read_each(
 ///
 /// The connection need not ask for those sizes again.
 pub async fn read_sized(conn: &dyn Conn, reads: Vec<(Read, Option<usize>)>) -> Replies {
-    let at = Moment::now();
+    read_sized_at(conn, reads, Moment::now(), &|request| request).await
+}
+
+/// Like [`read_sized`], for sizes that were read at `at`.
+pub(super) async fn read_sized_at(
+    conn: &dyn Conn,
+    reads: Vec<(Read, Option<usize>)>,
+    at: Moment,
+    adjust: Adjust<'_>,
+) -> Replies {
     // A batch has one size for all its nodes, so they should be similar.
     let mut classes: BTreeMap<Option<usize>, Vec<_>> = BTreeMap::new();
     for (index, (read, size)) in reads.into_iter().enumerate() {
@@ -93,7 +102,8 @@ pub async fn read_sized(conn: &dyn Conn, reads: Vec<(Read, Option<usize>)>) -> R
         order.extend(class.iter().map(|(index, ..)| *index));
         let largest = class.iter().filter_map(|(.., size)| *size).max();
         let batch = class.into_iter().map(|(_, read, _)| read).collect();
-        batches.push(read_each(conn, batch, largest.map(|bytes| SizeEstimate { bytes, at })));
+        let node_size = largest.map(|bytes| SizeEstimate { bytes, at });
+        batches.push(read_each(conn, batch, move |it| adjust(Request { node_size, ..it })));
     }
     let batches = join_all(batches).await;
     let mut replies: Vec<_> = order.into_iter().zip(batches.into_iter().flatten()).collect();
@@ -140,8 +150,7 @@ impl ReadBatch {
 pub struct BatchReader<'a> {
     conn: &'a dyn Conn,
     window: Window,
-    allowance: Option<Allowance>,
-    pin: Option<BindingPin>,
+    adjust: Adjust<'a>,
     unsent: vec::IntoIter<Read>,
     /// All are polled together, because a connection sends the later parts of a batch only while it is polled.
     pending: FuturesOrdered<BoxFuture<'static, ReadBatch>>,
@@ -153,39 +162,31 @@ impl<'a> BatchReader<'a> {
         BatchReader {
             conn,
             window,
-            allowance: None,
-            pin: None,
+            adjust: &|request| request,
             unsent: reads.into_iter(),
             pending: FuturesOrdered::new(),
         }
     }
 
-    pub(super) fn with_allowance(mut self, allowance: &Allowance) -> Self {
-        self.allowance = Some(allowance.clone());
-        self
-    }
-
-    /// Bypasses caches, because the replies decide what is written.
-    pub(super) fn pinned(self) -> Self {
-        BatchReader { pin: Some(BindingPin::default()), ..self }
+    pub(super) fn adjusted(self, adjust: Adjust<'a>) -> Self {
+        BatchReader { adjust, ..self }
     }
 
     /// Fills the window, and waits for the oldest batch. Dropping the future loses no batch.
     pub async fn next(&mut self) -> Option<ReadBatch> {
+        self.send();
+        self.pending.next().await
+    }
+
+    /// Fills the window.
+    pub(super) fn send(&mut self) {
         while self.pending.len() < self.window.batches.max(1) && self.unsent.len() > 0 {
             let reads: Vec<Read> = self.unsent.by_ref().take(self.window.reads.max(1)).collect();
             let paths = reads.iter().map(|read| read.path().clone()).collect();
-            let allowance = self.allowance.clone();
-            let replies = send_batch(self.conn, reads, |it| Request {
-                scheduling: Scheduling::Scan,
-                allowance,
-                pin: self.pin.clone(),
-                ..it
-            });
+            let replies = send_batch(self.conn, reads, |it| (self.adjust)(it.in_scan()));
             self.pending
                 .push_back(Box::pin(async move { ReadBatch { paths, replies: replies.await } }));
         }
-        self.pending.next().await
     }
 }
 

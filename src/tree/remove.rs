@@ -10,7 +10,9 @@ use super::lost_write::{MAX_INTERRUPTIONS, is_interrupted, is_lost};
 use super::pin::TreePin;
 use super::{MAX_ATTEMPTS, batch, walk_partial};
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Error, ErrorKind, IntoPath, MultiOp, Result, Version, ZkPath, delete_path};
+use crate::model::{
+    Error, ErrorKind, IntoPath, MultiOp, Partial, Result, Version, ZkPath, delete_path,
+};
 use crate::runtime::backoff;
 
 /// Deletes `path` and all its descendants. Returns the number of nodes that this call deleted.
@@ -85,7 +87,7 @@ pub fn remove_all_if(
     async move {
         let path = path.map_err(|err| err.with_op(OPERATION))?;
         let pin = TreePin::take(conn, &path).await.map_err(|err| err.with_op(OPERATION))?;
-        remove_until_done(conn, &pin, &path, version).await
+        remove_until_done(conn, &pin, &path, version, Vec::new()).await
     }
 }
 
@@ -94,8 +96,9 @@ async fn remove_until_done(
     pin: &TreePin,
     path: &ZkPath,
     version: Version,
+    listed: Vec<ZkPath>,
 ) -> Result<usize> {
-    let mut tally = Tally::default();
+    let mut tally = Tally { listed, ..Tally::default() };
     remove_despite_interruptions(conn, pin, path, version, &mut tally).await?;
     let total = tally.total();
     tally.unconfirmed.report(OPERATION).map(|()| total)
@@ -115,6 +118,8 @@ async fn remove_despite_interruptions(
         let Err(err) = remove(conn, pin, path, version, tally).await else {
             return Ok(());
         };
+        // Only a new walk shows what a lost write has deleted.
+        tally.listed.clear();
         let has_written = tally.total() > 0;
         let err = err.after_write_if(has_written);
         // Only interruptions without progress count towards the limit.
@@ -141,6 +146,8 @@ async fn remove_despite_interruptions(
 /// The nodes that one call has deleted.
 #[derive(Default)]
 struct Tally {
+    /// The descendants that the caller has listed. They replace the first walk.
+    listed: Vec<ZkPath>,
     removed: usize,
     /// The nodes that lost writes may have deleted. They count once they are gone.
     maybe_removed: HashSet<ZkPath>,
@@ -196,7 +203,11 @@ async fn remove_with_children(
     let mut contended = path.clone();
     for round in 0..MAX_ATTEMPTS {
         backoff::after_conflicts(round, Duration::MAX).await;
-        let walked = match walk_partial(conn, path).await {
+        let walked = match std::mem::take(&mut tally.listed) {
+            found if found.is_empty() => walk_partial(conn, path).await,
+            found => Ok(Partial { found, failed: Vec::new() }),
+        };
+        let walked = match walked {
             Ok(walked) => walked,
             // Another client has deleted `path`, unless this is another tree.
             Err(err) if err.kind() == ErrorKind::NoNode => {
@@ -252,8 +263,16 @@ const OPERATION: &str = "remove_all";
 
 impl TreePin {
     /// Like [`remove_all`], if this pin was taken at `path`.
-    pub async fn remove_all(&self, conn: &dyn Conn, path: &ZkPath) -> Result<usize> {
-        remove_until_done(conn, self, path, Version::Any).await
+    ///
+    /// `listed` is empty, or has the result of a walk of `path`. It saves a walk, unless there are new nodes.
+    pub async fn remove_all(
+        &self,
+        conn: &dyn Conn,
+        path: &ZkPath,
+        listed: &[ZkPath],
+    ) -> Result<usize> {
+        let listed = listed.iter().filter(|node| node.is_in(path) && *node != path);
+        remove_until_done(conn, self, path, Version::Any, listed.cloned().collect()).await
     }
 }
 
@@ -292,6 +311,27 @@ mod tests {
         let multis = sent.iter().filter(|line| line.starts_with("multi")).count();
         assert_eq!(multis, 5, "four of leaves, one of all above: {sent:?}");
         assert!(sent.len() < 18, "{sent:?}");
+    }
+
+    #[tokio::test]
+    async fn an_earlier_listing_saves_the_walk_and_cannot_keep_or_add_a_node() {
+        let top = ZkPath::new("/top").unwrap();
+        for has_new_node in [false, true] {
+            let spy = Spy::new(wide(50).await);
+            let mut listed = crate::tree::walk(&spy, &top).await.unwrap();
+            listed.push(spy.create("/other", "", Mode::Persistent).await.unwrap().0);
+            spy.delete("/top/0/0", Version::Any).await.unwrap();
+            if has_new_node {
+                spy.create("/top/1/new", "", Mode::Persistent).await.unwrap();
+            }
+            spy.take();
+            let pin = TreePin::take(&spy, &top).await.unwrap();
+            let removed = pin.remove_all(&spy, &top, &listed).await.unwrap();
+            assert_eq!(removed, 57 + usize::from(has_new_node));
+            assert_eq!(spy.count("children") > 0, has_new_node);
+            assert_eq!(spy.exists(&top).await.unwrap(), None);
+            assert!(spy.exists("/other").await.unwrap().is_some());
+        }
     }
 
     /// Vitess changed the ACL of the top, and did not restore it after an error.

@@ -11,5 +11,5 @@ pub(crate) fn is_large(stat: &Stat) -> bool {
 
 /// Returns the replies to `exists` for `paths`, in order.
 pub(crate) async fn stats(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<ReadReply>> {
-    read_each(conn, paths.iter().cloned().map(Read::Exists).collect(), None).await
+    read_each(conn, paths.iter().cloned().map(Read::Exists).collect(), |request| request).await
 }

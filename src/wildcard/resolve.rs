@@ -13,7 +13,8 @@ use crate::model::{
     Versioned, ZkPath,
 };
 use crate::runtime::join::join_all;
-use crate::tree::read::{Window, send_batch};
+use crate::tree::census::{Census, Part};
+use crate::tree::read::send_batch;
 
 /// The result of a search, even if no cell has replied.
 #[derive(Debug, Default)]
@@ -294,6 +295,8 @@ struct CellSearch<'a> {
     fails_fast: bool,
     /// Whether a server has replied. The list of cells needs none, so it does not count.
     has_reply: bool,
+    /// The lists below the last node that was listed alone.
+    census: Option<Census>,
 }
 
 impl<'a> CellSearch<'a> {
@@ -309,6 +312,7 @@ impl<'a> CellSearch<'a> {
             is_conn_failed: false,
             fails_fast: false,
             has_reply: false,
+            census: None,
         }
     }
 
@@ -347,13 +351,16 @@ impl<'a> CellSearch<'a> {
         self.descend(CELL_LEVEL).await;
         let CellSearch { conn, pattern, level, found, known_to_exist, fails_fast, .. } = self;
         let mut searches: Vec<CellSearch<'a>> = Vec::new();
+        let mut census = self.census;
         for path in found {
             let prefix = if is_cell(&path) { path.clone() } else { ZkPath::root() };
             match searches.last_mut() {
                 Some(last) if last.prefix == prefix => last.found.push(path),
                 _ => {
                     let found = vec![path];
-                    let new = CellSearch { fails_fast, ..CellSearch::new(conn, pattern) };
+                    // No count spans cells.
+                    let census = census.take_if(|_| prefix.is_root());
+                    let new = CellSearch { fails_fast, census, ..CellSearch::new(conn, pattern) };
                     searches.push(CellSearch { prefix, level, found, known_to_exist, ..new });
                 }
             }
@@ -365,6 +372,9 @@ impl<'a> CellSearch<'a> {
     }
 
     async fn list(&mut self, wild: &Component) {
+        if let [top] = &self.found[..] {
+            self.census = Some(Census::new(top.clone()));
+        }
         self.read(Read::Children, |search, parent, reply| match reply {
             ReadReply::Children(listed) if parent.as_str() == "/zk" => {
                 let cells = search.pattern.cells(listed);
@@ -383,6 +393,8 @@ impl<'a> CellSearch<'a> {
     /// Reads what `goal` needs from the paths that match, and returns the result. Missing nodes are left out.
     async fn finish(mut self, goal: Goal) -> Resolved {
         let mut nodes = Vec::new();
+        // A count bounds only lists.
+        self.census = None;
         if goal == Goal::Nodes || !self.known_to_exist {
             let read: fn(ZkPath) -> Read = match goal {
                 Goal::Paths => Read::Exists,
@@ -410,26 +422,50 @@ impl<'a> CellSearch<'a> {
         mut accept: impl FnMut(&mut Self, &ZkPath, ReadReply),
     ) {
         let paths = std::mem::take(&mut self.found);
+        let mut rest = &paths[..];
+        while !rest.is_empty() && !self.is_conn_failed {
+            let part = match &mut self.census {
+                Some(it) => it.next_part(self.conn, paths.len() - rest.len(), paths.len()).await,
+                None => Part::uncounted(rest.len()),
+            };
+            let (first, later) = rest.split_at(part.lists);
+            self.read_part(first, &part, read, &mut accept).await;
+            rest = later;
+        }
+    }
+
+    /// Like `read`, for the `paths` of one `part`.
+    async fn read_part(
+        &mut self,
+        paths: &[ZkPath],
+        part: &Part,
+        read: fn(ZkPath) -> Read,
+        accept: &mut impl FnMut(&mut Self, &ZkPath, ReadReply),
+    ) {
         let CellSearch { conn, fails_fast, .. } = *self;
         // Only the sole read of a level is an ordinary call, because its fixed deadline could pass behind other batches.
-        let lone = if let [path] = &paths[..] { &Some(read(path.clone())) } else { &None };
-        let batches = paths.chunks(Window::BULK.reads).map(|paths| async move {
+        let lone = if let [path] = paths { &Some(read(path.clone())) } else { &None };
+        let batches = paths.chunks(part.window().reads).map(|paths| async move {
             if let Some(read) = lone {
                 let request = Request::new(read.op(), read.path().clone());
                 let reply = conn.call(Request { fails_fast, ..request }).await;
                 return (paths, vec![reply.and_then(|reply| read.reply(reply))]);
             }
             let reads = paths.iter().cloned().map(read).collect();
-            let adjust = |request| Request { fails_fast, scheduling: Scheduling::Short, ..request };
+            let adjust =
+                |it| Request { fails_fast, scheduling: Scheduling::Short, ..part.bound(it) };
             let for_each = |err: Error| vec![Err(err); paths.len()];
             (paths, send_batch(conn, reads, adjust).await.unwrap_or_else(for_each))
         });
         let batches: Vec<_> = batches.collect();
-        let mut batches = stream::iter(batches).buffered(Window::BULK.batches);
+        let mut batches = stream::iter(batches).buffered(part.window().batches);
         while !self.is_conn_failed
             && let Some((paths, replies)) = batches.next().await
         {
             for (path, reply) in paths.iter().zip(replies) {
+                if let Some(census) = &mut self.census {
+                    census.note(&reply);
+                }
                 self.has_reply |= match &reply {
                     Ok(_) => path.as_str() != "/zk",
                     Err(err) => matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth),

@@ -89,6 +89,8 @@ use shared_session::CellMembership;
 /// exceeded by:
 ///
 /// - nodes that grow within a few round trips after their sizes were read;
+/// - the lists of a large level in a walk or a wildcard, if other clients delete nodes that it has found. A count of the
+///   subtree bounds those lists, and other names could take the place of the deleted ones in it;
 /// - ACLs, which count as small, like stats, so that up to 1,000 are in flight, however many entries each has;
 /// - lone reads, such as the first list of a wildcard or a mirror's own nodes, which are ordinary calls;
 /// - single reads at a read server, which has its own limits, and where a scan of data has up to 256 in flight;
@@ -97,10 +99,10 @@ use shared_session::CellMembership;
 /// - a mirror's read of the nodes that have just changed. That is one request of at most 8 MiB, judged by sizes that
 ///   were read a moment earlier, so the nodes may have grown since.
 ///
-/// A scan of up to four cells requests up to 8,000 nodes in its first round, and sends no further read once 8 MiB have
-/// arrived. So in a tree of large nodes, the first round of each cell can receive 8 MiB plus the reads in flight:
+/// A scan of up to four cells requests up to 4,000 nodes at its start, and sends no further read once 8 MiB have
+/// arrived. So in a tree of large nodes, each cell can at first receive 8 MiB plus the reads in flight:
 /// `max_read_bytes`, or 256 nodes at a distant read server. A `Conn` of your own that does not forward these requests
-/// to a `ZkConn` gets up to 2,048 reads at a time.
+/// to a `ZkConn` gets all 4,000 reads at once.
 ///
 /// # Choice of a server
 ///

@@ -42,7 +42,8 @@ pub(super) fn read_many(
     reads: Vec<Read>,
     mut request: Request,
 ) -> Pending<Reply> {
-    let may_fill_link = count_gets(&reads) + count_lists(&reads) > MAX_UNPACED_READS;
+    let may_fill_link =
+        count_gets(&reads) + count_lists(&reads) > MAX_UNPACED_READS || request.is_pipelined;
     request.scheduling = match request.scheduling {
         _ if reads.len() > limits.nodes() => Scheduling::Scan,
         Scheduling::Scan if !may_fill_link => Scheduling::Short,
@@ -78,6 +79,7 @@ pub(super) fn read_many(
                     // The driver has rejected a batch, so the remaining ones are formed without assumptions about
                     // sizes.
                     request.node_size = None;
+                    request.unseen_names = None;
                     call.batches_stats = false;
                 }
                 call.accept(part, reply);

@@ -7,9 +7,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use futures::{FutureExt as _, TryStreamExt as _};
 use serde_json::json;
+use zkcells::conn::plumbing::{Op, Reply, Request};
 use zkcells::{
-    Acl, Cells, Conn as _, ConnExt as _, CreateOptions, Intercept, MetaConn, Mode, Pending, Perms,
-    Read, ScopedConn, Version, ZkConn, ZkPath, tree,
+    Acl, Cells, Conn, ConnExt as _, CreateOptions, Intercept, MetaConn, Mode, Pending, Perms, Read,
+    ScopedConn, Version, ZkConn, ZkPath, tree,
 };
 use zkcells_test_server::Server;
 use zkcells_testkit::cells::{LocalCells, fresh_root, options_without_merging};
@@ -175,6 +176,35 @@ async fn a_scan_of_a_near_server_starts_with_few_nodes() {
     assert!(requests(&proxy, OpCode::GetData) <= 2);
     proxy.heal();
     assert!(reads.await.unwrap().iter().all(Result::is_ok));
+}
+
+/// Returns the reply of `conn` to a count of `/d`.
+async fn count(conn: &dyn Conn) -> Option<usize> {
+    let request = Request::new(Op::CountDescendants, ZkPath::new("/d").unwrap());
+    let Reply::Count(count) = conn.call(request).await.unwrap() else { panic!("another reply") };
+    count
+}
+
+#[tokio::test]
+async fn a_count_is_sent_only_after_a_multi_read_and_never_after_a_lost_one() {
+    let (_server, proxy, paths) = serve(5, 0).await;
+    let conn = distant(&proxy).await;
+    let lists = || conn.read_many(paths[..2].iter().cloned().map(Read::Children));
+    assert_eq!(count(&conn).await, None);
+    lists().await.unwrap();
+    assert_eq!(count(&conn).await, Some(5));
+    assert_eq!(requests(&proxy, OpCode::GetAllChildrenNumber), 1);
+
+    proxy.black_hole(Direction::ToClient);
+    let cut = async {
+        until("the count", || async { requests(&proxy, OpCode::GetAllChildrenNumber) == 2 }).await;
+        proxy.cut();
+        proxy.heal();
+    };
+    assert_eq!(tokio::join!(count(&conn), cut).0, None);
+    lists().await.unwrap();
+    assert_eq!(count(&conn).await, None);
+    assert_eq!(requests(&proxy, OpCode::GetAllChildrenNumber), 2);
 }
 
 fn only_stats() -> tree::ScanOptions {
@@ -413,6 +443,39 @@ mod real_time {
         }
         proxy.throttle(Some(1_000_000));
         conn
+    }
+
+    /// A count expires on a busy machine, and the lists then get their stats.
+    #[tokio::test]
+    async fn a_distant_walk_takes_no_request_for_each_node() {
+        let (server, proxy, paths) = serve(4500, 0).await;
+        server.ensemble().connect().create("/d/0070/x", "", Mode::Persistent).await.unwrap();
+        let conn = distant(&proxy).await;
+        proxy.round_trip(Duration::from_millis(300));
+        assert_eq!(tree::walk(&conn, "/d").await.unwrap().len(), paths.len() + 1);
+        assert_eq!(requests(&proxy, OpCode::GetAllChildrenNumber), 1);
+        let sent = proxy.log().iter().filter(|it| it.direction == Direction::ToServer).count();
+        assert!(sent < 100, "{sent}");
+    }
+
+    #[tokio::test]
+    async fn a_scan_of_sparse_large_nodes_on_a_slow_link_costs_no_lock() {
+        let (server, proxy, _) = serve(3000, 0).await;
+        let direct = server.ensemble().connect();
+        // Each is alone in its step.
+        for n in (0..3000).step_by(200) {
+            let large = vec![b'x'; 1_000_000];
+            direct.create(format!("/d/{n:04}/large"), large, Mode::Persistent).await.unwrap();
+        }
+        proxy.round_trip(Duration::from_millis(50));
+        let conn = connect(&proxy.addr(), Duration::from_secs(10)).await;
+        let guard = Lock::new(conn.clone(), "/lock").acquire().await.unwrap();
+        proxy.throttle(Some(1_000_000));
+        let scan = tree::scan(conn.clone(), "/d", Default::default()).try_collect::<Vec<_>>();
+        assert_eq!(scan.await.unwrap().len(), 3016);
+        assert!(guard.loss().is_none());
+        let most = most_bytes_in_flight(&proxy.log());
+        assert!(most < 5 * MIB, "{most}");
     }
 
     #[tokio::test]

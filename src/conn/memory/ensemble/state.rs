@@ -215,6 +215,8 @@ impl EnsembleState {
                 own.sort_unstable();
                 Reply::Identities(own)
             }
+            // Replies in memory need no bound.
+            Op::CountDescendants => Reply::Count(None),
             Op::ReadMany(reads) => {
                 let each = reads.iter().map(|read| {
                     let reply = self.execute(session, &read.op(), read.path());

@@ -95,6 +95,8 @@ pub(super) struct Driver {
     reads: Reads,
     /// Whether a server has rejected a merged request. It may also close the connection, so this outlasts `reads`.
     has_rejected_merging: bool,
+    /// Whether a count of descendants has been refused or lost. No further one is sent then.
+    has_rejected_counting: bool,
     dials: Dials,
     closing: Closing,
     timer: Timer,
@@ -127,6 +129,7 @@ impl Driver {
             options: Arc::new(options),
             calls: Calls::default(),
             has_rejected_merging: false,
+            has_rejected_counting: false,
             closing: Closing::default(),
             timer: Timer::default(),
             sessions: Sessions::default(),

@@ -184,6 +184,9 @@ impl Driver {
     /// Handles the failure of a sent call. `err` has no operation and path yet.
     fn on_failure(&mut self, seq: u64, mut job: Box<Job>, err: Error) {
         let request = &job.request;
+        // A proxy that knows multi-reads may still close the connection on a count.
+        self.has_rejected_counting |= matches!(request.op, Op::CountDescendants)
+            && matches!(err.kind(), ErrorKind::ConnectionLoss | ErrorKind::Unsupported);
         if err.kind() == ErrorKind::ConnectionLoss {
             // A read is safe to repeat. A write may have been applied, so its outcome must be resolved first.
             return if request.op.is_write() {

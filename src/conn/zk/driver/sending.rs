@@ -44,6 +44,7 @@ impl Driver {
                 self.dials.suspend_backoff();
             }
             job.detect_release(|path| self.ephemerals.contains(path));
+            self.reads.reserve_names(&mut job);
             self.calls.push(job);
         }
     }
@@ -226,6 +227,9 @@ impl Driver {
         }
         match request.op {
             Op::Session => Some(Ok(Reply::Session(self.sessions.current()?.clone()))),
+            Op::CountDescendants if self.has_rejected_counting || !self.reads.may_count() => {
+                Some(Ok(Reply::Count(None)))
+            }
             _ => self.local_lease(request).map(Ok),
         }
     }

@@ -16,11 +16,14 @@
 //! writes. A reply that exceeds its size voids all sizes. On a slow link, sizes would expire in the queue, so a scan
 //! requests them only for the data of the next seconds, as estimated from its latest size.
 //!
+//! **Counts.** Lists can share one bound, from a count of their subtree. Any of them may have all its names, so room for
+//! those stays reserved until the last such request is done. Lists whose names do not fit get their sizes from stats.
+//!
 //! **Fairness.** Scans and short reads wait in separate lines. Free room goes to the line that has less in flight. All
 //! replies share one link, so scans request little more data and names than it has lately carried in a second.
 //! Without sizes, they cannot do that. So on a near server they start with a small window, which doubles with each round trip.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::MAX_IN_FLIGHT;
@@ -119,13 +122,21 @@ impl ListEstimate {
 
     /// The probable bytes of so many `lists`, which have `size` together.
     fn bytes(&self, lists: usize, size: ReplySize) -> usize {
-        let counted_per_name = Stat { num_children: 1, ..Stat::default() }.names_bytes();
         let names = match size {
-            ReplySize::Known(size) => size.bytes / counted_per_name,
+            ReplySize::Known(size) => size.bytes / counted_per_name(),
             _ => lists.saturating_mul(self.names),
         };
+        self.bytes_of(names)
+    }
+
+    fn bytes_of(&self, names: usize) -> usize {
         names.saturating_mul(self.name_bytes.max(MIN_NAME_BYTES))
     }
+}
+
+/// The bytes that a name counts as before it is seen.
+fn counted_per_name() -> usize {
+    Stat { num_children: 1, ..Stat::default() }.names_bytes()
 }
 
 /// The read scheduler of one network connection.
@@ -151,6 +162,10 @@ pub(crate) struct Reads {
     size_requests: [usize; Line::COUNT],
     /// For each line, the call at which the search for unknown sizes continues.
     next_unsized: [u64; Line::COUNT],
+    /// Whether the server has answered a multi-read. Both that and counts came with ZooKeeper 3.6.
+    has_multi_read: bool,
+    /// The `unseen_names` of the requests that have room for them.
+    reserved: Vec<Weak<usize>>,
 }
 
 /// The calls of one request, each with what it counts as.
@@ -172,6 +187,8 @@ impl Reads {
             latest_data: 0,
             size_requests: [0; Line::COUNT],
             next_unsized: [0; Line::COUNT],
+            has_multi_read: false,
+            reserved: Vec::new(),
         }
     }
 
@@ -182,6 +199,36 @@ impl Reads {
     /// The most bytes that the replies to all bulk reads in flight may have.
     fn budget(&self) -> usize {
         self.limits.nodes().saturating_mul(self.limits.node_bytes())
+    }
+
+    // --- counts -------------------------------------------------------------------------------
+
+    /// Whether a count of descendants is worth its cost, and is known not to close the connection.
+    pub(crate) fn may_count(&self) -> bool {
+        self.has_multi_read
+            && self.multi_reads == MultiReads::Preferred
+            && !self.round_trip.is_near()
+    }
+
+    /// Reserves room for the unseen names of the new `job`. If they could fill the budget or the link, voids its size.
+    pub(crate) fn reserve_names(&mut self, job: &mut Job) {
+        let Some(names) = &job.request.unseen_names else { return };
+        self.reserved.retain(|reserved| reserved.strong_count() > 0);
+        if self.reserved.iter().any(|reserved| reserved.as_ptr() == Arc::as_ptr(names)) {
+            return;
+        }
+        let total = self.reserved_names().saturating_add(**names);
+        if total.saturating_mul(counted_per_name()) <= self.budget() / 2
+            && self.lists.bytes_of(total) <= MIN_BULK_DATA
+        {
+            self.reserved.push(Arc::downgrade(names));
+        } else {
+            job.state.size = ReplySize::Unknown;
+        }
+    }
+
+    fn reserved_names(&self) -> usize {
+        self.reserved.iter().filter_map(Weak::upgrade).map(|names| *names).sum()
     }
 
     // --- learning -----------------------------------------------------------------------------
@@ -207,6 +254,12 @@ impl Reads {
         };
         self.round_trip.replied(received, sent, now);
         self.lists.replied(reply);
+        // A batch of stats may have been sent as single requests.
+        if let Reply::Many(results) = reply
+            && let [Ok(ReadReply::Node(_) | ReadReply::Children(_)), _, ..] = &results[..]
+        {
+            self.has_multi_read = true;
+        }
         self.excess_bytes = (self.excess_bytes + bytes)
             .saturating_sub(nodes * LARGE_NODE_BYTES)
             .min(self.budget().max(INITIAL_EXCESS));
@@ -352,7 +405,8 @@ impl Reads {
             used <= self.budget().saturating_add(MAX_SIZED_BYTES),
             "bulk reads exceed their budget"
         );
-        let mut room = if used == 0 { usize::MAX } else { self.budget().saturating_sub(used) };
+        let budget = self.budget() - self.reserved_names() * counted_per_name();
+        let mut room = if used == 0 { usize::MAX } else { budget.saturating_sub(used) };
         for (line, seq) in heads {
             let Some(request) = seq.and_then(|seq| self.bulk_request(calls, line, seq, now)) else {
                 continue;
@@ -747,6 +801,7 @@ mod tests {
             for _ in 0..count {
                 let (mut job, caller) = Job::new(request.clone(), None);
                 job.state.size = ReplySize::declared_by(&request);
+                self.reads.reserve_names(&mut job);
                 self.calls.push(job);
                 self.callers.push(caller);
             }
@@ -931,6 +986,43 @@ mod tests {
             rig.push(Request { node_size, ..bulk(op) }, 100);
             let sent: usize = rig.send().iter().sum();
             assert_eq!(sent, expected, "{:?}", (distance, num_children, name_length, size));
+        }
+    }
+
+    #[test]
+    fn counted_lists_share_the_room_for_their_names_if_those_fit_the_budget_and_the_link() {
+        for (names, name_length, expected) in
+            [(0, 8, 64), (2048, 8, 48), (4000, 8, 32), (4200, 8, 2), (2048, 200, 2)]
+        {
+            let mut rig = Rig::new(FAR).with_fast_link();
+            rig.reads.lists.note_list(&["n".repeat(name_length)]);
+            let lists = bulk(Op::ReadMany(vec![Read::Children(ZkPath::root()); 64]));
+            let node_size = Some(SizeEstimate { bytes: 0, at: rig.now });
+            rig.push(Request { node_size, unseen_names: Some(Arc::new(names)), ..lists }, 100);
+            let first = rig.calls.unsent().get(1).unwrap();
+            assert_eq!(rig.reads.must_split(first, rig.now), expected == 2, "{names}");
+            assert!(rig.reads.must_split(first, rig.now.plus(FAR * 5)), "a count expires");
+            assert_eq!(rig.send().len(), expected, "{names}");
+        }
+    }
+
+    #[test]
+    fn only_a_distant_server_that_has_answered_a_multi_read_gets_a_count() {
+        let lists = Reply::Many(vec![Ok(ReadReply::Children(Vec::new())); 2]);
+        let stats = Reply::Many(vec![Ok(ReadReply::Exists(None)); 2]);
+        let lone = Reply::Many(vec![Ok(ReadReply::Children(Vec::new()))]);
+        for (distance, reply, multi_reads, expected) in [
+            (FAR, &lists, MultiReads::Preferred, true),
+            (NEAR, &lists, MultiReads::Preferred, false),
+            (FAR, &stats, MultiReads::Preferred, false),
+            (FAR, &lone, MultiReads::Preferred, false),
+            (FAR, &lists, MultiReads::BypassCache, false),
+            (FAR, &lists, MultiReads::Avoided, false),
+        ] {
+            let mut rig = Rig::new(distance);
+            rig.reads.multi_reads = multi_reads;
+            rig.reads.replied(reply, rig.now, rig.now.plus(distance));
+            assert_eq!(rig.reads.may_count(), expected, "{distance:?} {reply:?} {multi_reads:?}");
         }
     }
 
