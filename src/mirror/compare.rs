@@ -1,6 +1,7 @@
 //! Reads whole trees, to find what no event has reported: earlier changes, new ACLs, and writes to the copy.
 //!
-//! A comparison only names paths. A round reads them again, so what a comparison has seen is never written.
+//! A comparison names paths, and a round reads them again, so the data that a comparison has seen is never written. Its
+//! ACLs are used only if the round's own stats confirm them.
 //! Only the first comparison of an attempt reads data. Later ones compare ACLs, and stats with the `Ledger`.
 //!
 //! [`inbox`](super::inbox) defines rounds and resyncs. An *attempt* lasts from taking the lock until the first error.
@@ -86,7 +87,7 @@ async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox, depth: Depth) ->
                     && path.parent().is_none_or(|parent| !inbox.is_skipped(&parent))
                 {
                     unvisited_skipped.remove(&path);
-                    inbox.add_difference(path, stat.data_bytes()).await;
+                    inbox.add_compared(path, pair).await;
                 }
             }
             // The error does not say which side is unreadable.
@@ -96,8 +97,8 @@ async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox, depth: Depth) ->
                 match original {
                     // Either path may be meant. A wrong guess in `add_unreadable` would repeat the resync forever.
                     Some(original) => {
-                        inbox.add_difference(original, 0).await;
-                        inbox.add_difference(path, 0).await;
+                        inbox.add_difference(original).await;
+                        inbox.add_difference(path).await;
                     }
                     None => inbox.add_unreadable(path).await,
                 }
@@ -107,11 +108,11 @@ async fn compare(trees: &Trees, acls: &CopyAcls, inbox: &Inbox, depth: Depth) ->
     }
     // These may have been deleted or become readable without an event.
     for path in unvisited_skipped {
-        inbox.add_difference(path, 0).await;
+        inbox.add_difference(path).await;
     }
     // The copy may have these from a mirror with other options.
     for path in &trees.settings.scope.excluded {
-        inbox.add_difference(path.clone(), 0).await;
+        inbox.add_difference(path.clone()).await;
     }
     inbox.end_comparison(newest_zxid);
     Ok(read_time)

@@ -5,20 +5,23 @@
 //! copied again. Other comparisons are periodic checks. A *request* comes from a `GlobalConn` that waits for its
 //! writes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::ledger::Ledger;
 use crate::model::ZkPath;
 use crate::runtime::background::sleep;
+use crate::tree::diff::Pair;
+use crate::tree::scan::Entry;
 
 /// The time between rounds without changes. They show that the copy is still up to date.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The most paths and bytes of data that comparisons and requests queue for one round.
-const MAX_PATHS: usize = 1000;
+const MAX_PATHS: usize = 2000;
 const MAX_BYTES: usize = 4 << 20;
 
 /// Returns `path` and its ancestors, up to the root.
@@ -41,6 +44,10 @@ pub(super) struct Work {
     pub(super) paths: Vec<ZkPath>,
     /// The `paths` whose subtrees a comparison could not read.
     pub(super) unreadable: Vec<ZkPath>,
+    /// The nodes of `paths` as a comparison has read them, without their data.
+    pub(super) compared: Vec<Entry>,
+    /// The paths in the copy that a comparison has found missing.
+    pub(super) missing: HashSet<ZkPath>,
     /// The size of the data of `paths`, as far as it is known.
     bytes: usize,
     pub(super) requests: Vec<WaitRequest>,
@@ -100,18 +107,30 @@ impl Inbox {
         self.state.send_if_modified(|state| !std::mem::replace(&mut state.work.is_due, true));
     }
 
-    /// Adds a node that differs and has `bytes` of data, once there is room.
-    pub(super) async fn add_difference(&self, path: ZkPath, bytes: usize) {
+    /// Adds a node that may differ, once there is room.
+    pub(super) async fn add_difference(&self, path: ZkPath) {
         self.until(|state| !state.work.is_full()).await;
-        self.state.send_modify(|state| {
-            state.work.paths.push(path);
-            state.work.bytes += bytes;
+        self.state.send_modify(|state| state.work.paths.push(path));
+    }
+
+    /// Like `add_difference`, with the `pair` that a comparison has read for `path`.
+    pub(super) async fn add_compared(&self, path: ZkPath, pair: Pair) {
+        self.until(|state| !state.work.is_full()).await;
+        self.state.send_modify(|InboxState { work, .. }| {
+            work.paths.push(path);
+            if let Some(source) = pair.source {
+                work.bytes += source.stat.data_bytes();
+                work.compared.push(Entry { data: Bytes::new(), ..source });
+            }
+            if pair.target.is_none() {
+                work.missing.insert(pair.path);
+            }
         });
     }
 
     /// Adds a node whose subtree was not compared, once there is room.
     pub(super) async fn add_unreadable(&self, path: ZkPath) {
-        self.add_difference(path.clone(), 0).await;
+        self.add_difference(path.clone()).await;
         self.state.send_modify(|state| state.work.unreadable.push(path));
     }
 

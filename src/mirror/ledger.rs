@@ -44,6 +44,11 @@ impl Ledger {
         self.nodes.hasher().hash_one(path)
     }
 
+    /// Whether the mirror has written or found the node `path`, and has not deleted it since.
+    pub(super) fn has(&self, path: &ZkPath) -> bool {
+        self.nodes.contains_key(&self.key(path))
+    }
+
     /// Whether the node and its copy are known to have equal data at these stats.
     pub(super) fn is_equal(&self, path: &ZkPath, source: &Stat, copy: &Stat) -> bool {
         self.nodes.get(&self.key(path)) == Some(&Known::equal(source, copy))

@@ -3,7 +3,7 @@
 //! The [parent module](super) explains rounds and skipped nodes. A `multi` cannot set ACLs, so a plan has three phases:
 //! it *narrows* the readers of a node, writes its data, and then *widens* the readers to those of the new ACL.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use futures::future::try_join;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
@@ -94,6 +94,8 @@ pub(super) struct Planner<'a> {
     pub(super) inbox: &'a Inbox,
     /// The newest zxid that earlier rounds have seen.
     pub(super) position: i64,
+    /// The paths in the copy that a comparison has found missing.
+    pub(super) missing: &'a HashSet<ZkPath>,
 }
 
 /// Returns the node of `value`, if it exists and is readable.
@@ -121,11 +123,16 @@ impl Planner<'_> {
             } else if let Some(copy) = self.trees.to_copy.apply(path) {
                 // If the data was not set since the last round, the node may only have a new child or a repeated event.
                 // So it is compared with its copy first, whereas newer data is written without that read.
-                if let Some(source) = existing(value).filter(|it| it.stat.mzxid <= self.position) {
+                let is_missing = existing(value).is_some() && self.is_missing(&copy);
+                if let Some(source) = existing(value).filter(|it| it.stat.mzxid <= self.position)
+                    && !is_missing
+                {
                     compared.push((copy.clone(), source));
                 }
                 reads.push(async move {
-                    match self.read_copy(&copy, value).await {
+                    let old =
+                        if is_missing { Ok(None) } else { self.read_copy(&copy, value).await };
+                    match old {
                         Err(err) if err.kind() != ErrorKind::NoAuth => Err(err),
                         old => Ok((path, existing(value), copy, old)),
                     }
@@ -175,6 +182,13 @@ impl Planner<'_> {
             self.plan_node(&mut plan, path, source.zip(acl), copy, old);
         }
         Ok(plan)
+    }
+
+    /// Whether `copy` needs no read. If another client has created it since, its create fails, and so does the attempt.
+    fn is_missing(&self, copy: &ZkPath) -> bool {
+        self.missing.contains(copy)
+            && *copy != self.trees.paths.copy
+            && !self.inbox.ledger.lock().has(copy)
     }
 
     /// Adds the writes that turn `old`, the node `copy`, into the source's node `path` under the given ACL.

@@ -196,6 +196,9 @@ impl<'a> Rounds<'a> {
     /// Copies the dirty paths, including those of `work`.
     async fn round(&mut self, work: Work) -> Result<Outcome> {
         self.mark_dirty(&work.paths);
+        for entry in &work.compared {
+            self.tracker.remember_acl(entry);
+        }
         self.requests.extend(work.requests);
         let Rounds { trees, claim, inbox, .. } = *self;
         // This is read before any await, because a comparison that ends later has added paths for the next round.
@@ -211,7 +214,7 @@ impl<'a> Rounds<'a> {
         self.apply_selection(&mut nodes, &work.paths);
 
         let position = self.writer.record.position;
-        let planner = Planner { trees, claim, inbox, position };
+        let planner = Planner { trees, claim, inbox, position, missing: &work.missing };
         let mut plan = planner.plan(&nodes).await?;
         self.mark_dirty(&plan.postponed);
         let has_dirty_paths = !self.tracker.dirty_paths().is_empty();

@@ -1,6 +1,7 @@
 //! What a copy shows, and how old it is.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -37,6 +38,27 @@ async fn a_mirror_never_writes_to_the_source() {
     sites.put("/config/b", "2");
     sleep(ROUND).await;
     sites.assert_equal();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_first_copy_reads_each_acl_once_and_no_missing_node() {
+    const NODES: usize = 4500;
+    let sites = Sites::new();
+    for n in 0..NODES {
+        sites.put(&format!("/config/{n}"), "x");
+    }
+    let acls = [(); 2].map(|()| Arc::new(AtomicUsize::new(0)));
+    let counting = |conn, acls: Arc<AtomicUsize>| {
+        Intercept::new(conn).on(move |request| {
+            acls.fetch_add(usize::from(matches!(request.op, Op::Acl)), Ordering::SeqCst);
+            None
+        })
+    };
+    let source = counting(sites.source_conn(), acls[0].clone());
+    let _mirror = follow(source, counting(sites.target_conn(), acls[1].clone())).await;
+    sites.assert_equal();
+    let [of_source, of_copy] = acls.map(|acls| acls.load(Ordering::SeqCst));
+    assert!(of_source < NODES + 50 && of_copy < 50, "{of_source} and {of_copy}");
 }
 
 #[tokio::test(start_paused = true)]
