@@ -56,6 +56,8 @@ const KAZOO_ID_BYTES: usize = 16;
 const CHECKED_CHILDREN: usize = 32;
 /// How many changes that have already arrived are combined into one list.
 const MAX_COMBINED_CHANGES: usize = 100_000;
+/// With more changed members, a new list costs less than changing the last one.
+const MAX_UPDATED_MEMBERS: usize = 100;
 
 /// Returns the recipe that a child with this `name` belongs to, if a group in `layout` must refuse it.
 fn foreign_recipe(layout: Layout, name: &str) -> Option<&'static str> {
@@ -131,6 +133,18 @@ impl Members {
     fn sorted(mut self) -> Self {
         self.found.sort_by(|a, b| a.path.cmp(&b.path));
         self
+    }
+
+    /// Replaces the member at `path` in this sorted list.
+    fn replace(&mut self, path: &ZkPath, new: Option<Member>) {
+        match (self.position(path), new) {
+            (Ok(index), new) => drop(self.found.splice(index..=index, new)),
+            (Err(index), new) => drop(self.found.splice(index..index, new)),
+        }
+    }
+
+    fn position(&self, path: &ZkPath) -> Result<usize, usize> {
+        self.found.binary_search_by(|member| member.path.cmp(path))
     }
 
     fn is_same(&self, other: &Members) -> bool {
@@ -613,6 +627,8 @@ impl LiveMembers {
     /// all cells. If no cell matches, only `ready` gives a first list, which is empty.
     /// Returns `None` after the list with a final error, such as `Closed`.
     ///
+    /// Each result is a copy of the whole list, for all changes since the last call. [`get`](Self::get) copies nothing.
+    ///
     /// # Cancel safety
     ///
     /// Dropping the future loses no change.
@@ -655,16 +671,47 @@ impl Publisher {
                 () = self.sender.closed() => None,
             };
             let Some(change) = change else { return };
-            has_list |= ends_read(&change);
-            for _ in 0..MAX_COMBINED_CHANGES {
-                let next = tokio::task::unconstrained(changes.next()).now_or_never();
-                let Some(change) = next.flatten() else { break };
+            let arrived = || tokio::task::unconstrained(changes.next()).now_or_never().flatten();
+            let arrived = std::iter::from_fn(arrived).take(MAX_COMBINED_CHANGES);
+            let mut paths = Vec::new();
+            let mut needs_new_list = false;
+            for change in std::iter::once(change).chain(arrived) {
                 has_list |= ends_read(&change);
+                needs_new_list |= matches!(change, Change::Reset(_) | Change::State(..))
+                    || paths.len() == MAX_UPDATED_MEMBERS;
+                paths.extend((!needs_new_list).then(|| change.path().clone()));
             }
-            if has_list {
+            if has_list && (needs_new_list || !self.update(&view, &paths)) {
                 self.publish(&view);
             }
         }
+    }
+
+    /// Changes the last list in place, to the members that `view` now has at `paths`. Returns `false`, and changes
+    /// nothing, if that could miss a change of its failed nodes.
+    fn update(&self, view: &WildcardView, paths: &[ZkPath]) -> bool {
+        let _turn = self.turn.lock();
+        let mut changed = Members::default();
+        for (path, node) in paths.iter().filter_map(|path| Some((path, view.get(path)?))) {
+            changed.add(self.layout, path.clone(), node.data, node.stat);
+        }
+        let is_cell_down = |failed: &Failed| failed.error.is_unavailable();
+        if !changed.failed.is_empty() || !self.sender.borrow().failed.iter().all(is_cell_down) {
+            return false;
+        }
+        self.sender.send_if_modified(|members| {
+            let mut is_modified = false;
+            for path in paths {
+                let new = changed.found.iter().find(|member| member.path == *path);
+                let old = members.position(path).ok().and_then(|index| members.found.get(index));
+                if new != old {
+                    Arc::make_mut(members).replace(path, new.cloned());
+                    is_modified = true;
+                }
+            }
+            is_modified
+        });
+        true
     }
 
     /// Sends the members that `view` has now, unless the last list is the same.

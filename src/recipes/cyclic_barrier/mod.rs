@@ -80,6 +80,12 @@ const OP: &str = "wait";
 ///
 /// Modelled on menagerie's `ZkCyclicBarrier`, with the semantics of `java.util.concurrent.CyclicBarrier`.
 ///
+/// # Cost
+///
+/// Each arrival reads and rewrites one node, which lists all arrivals so far. A party that arrives alone takes a few
+/// round trips. Parties that arrive together conflict, and only one wins in each round trip, so the last of `n` waits
+/// for about `n` of them. For many parties or a distant cell, a [`DoubleBarrier`](super::DoubleBarrier) is far faster.
+///
 /// # Faults
 ///
 /// - If a party's session expires or its node is deleted, the generation breaks, even if no party was watching. With

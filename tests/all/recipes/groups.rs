@@ -36,6 +36,43 @@ fn texts(members: &[Member]) -> Vec<String> {
     texts
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_follower_changes_its_list_in_place_and_keeps_it_equal_to_a_new_one() {
+    let conn = Arc::new(MemoryConn::new());
+    let group = Group::new(conn.clone(), "/g");
+    let _first = group.join("first", "").await.unwrap();
+    let live = group.follow().unwrap();
+    live.ready().await.unwrap();
+    let mut random = fastrand::Rng::with_seed(1);
+    let mut in_place = 0;
+    for step in 0..300 {
+        let before = Arc::as_ptr(&live.get());
+        for _ in 0..if step % 50 == 0 { 150 } else { random.usize(1..4) } {
+            let path = format!("/g/{}", random.u8(..200));
+            let written = match (conn.exists(&path).await.unwrap(), random.bool()) {
+                (None, _) => conn.create(&path, "new", Mode::Ephemeral).await.map(drop),
+                (_, true) => conn.set(&path, step.to_string(), Version::Any).await.map(drop),
+                (_, false) => conn.delete(&path, Version::Any).await,
+            };
+            written.unwrap();
+        }
+        // A persistent node is no member, and is listed as failed while it exists.
+        match step {
+            120 => drop(conn.create("/g/other", "", Mode::Persistent).await.unwrap()),
+            125 => conn.delete("/g/other", Version::Any).await.unwrap(),
+            _ => {}
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        let list = live.get();
+        if list.failed.is_empty() {
+            assert_eq!(list.found, group.members().await.unwrap(), "step {step}");
+        }
+        assert_eq!(list.failed.len(), usize::from((120..125).contains(&step)), "step {step}");
+        in_place += usize::from(Arc::as_ptr(&list) == before);
+    }
+    assert!(in_place > 280, "{in_place}");
+}
+
 /// Reads lists until one is `wanted`.
 async fn until_list(
     live: &mut LiveMembers,
