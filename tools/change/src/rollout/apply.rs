@@ -36,43 +36,52 @@ use super::{CellPlan, Edit, EditState, OPERATION, Page, PlanAge, RolloutEvent, S
 /// How often a cell is read and written again after lost replies.
 pub(super) const MAX_ROUNDS: usize = 4;
 
-/// Returns the present node of each edit, after all writes that the ensemble has committed.
-///
-/// It has the ACL for `SetAcl`, only the stat for `Delete`, and the data otherwise. The outer error is for an
-/// unreachable cell, or another tree.
-async fn read(
-    conn: &dyn Conn,
-    pin: &TreePin,
-    edits: &[&Edit],
-) -> Result<Vec<Result<Option<Entry>>>> {
-    read_with(conn, pin, edits, Read::Exists).await
+/// What is read of the nodes of edits, besides their stats.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Detail {
+    /// Nothing, which is enough to compare versions.
+    Stats,
+    /// What shows the result of an edit: the ACL for `SetAcl`, nothing for `Delete`, and the data otherwise.
+    Results,
+    /// Like `Results`, with the data for `Delete`.
+    All,
 }
 
-/// Like [`read`], but the nodes of deletes are read with `of_delete`.
-pub(super) async fn read_with(
+/// Returns the detail that shows whether the nodes of `progress` are as planned.
+fn for_versions(progress: &CellProgress) -> Detail {
+    // An undo must notice which nodes are unreadable, and older servers show their stats.
+    if progress.unreverted.is_some() { Detail::Results } else { Detail::Stats }
+}
+
+/// Returns the present node of each edit, after all writes that the ensemble has committed.
+///
+/// The outer error is for an unreachable cell, or another tree.
+pub(super) async fn read(
     conn: &dyn Conn,
     pin: &TreePin,
     edits: &[&Edit],
-    of_delete: fn(ZkPath) -> Read,
+    detail: Detail,
 ) -> Result<Vec<Result<Option<Entry>>>> {
     let Some(first) = edits.first() else { return Ok(Vec::new()) };
-    let is_acl = |edit: &Edit| matches!(edit, Edit::SetAcl { .. });
+    let is_acl = |edit: &Edit| matches!(edit, Edit::SetAcl { .. }) && detail != Detail::Stats;
     let is_unread = |edit: &Edit| !edit.is_conditional();
     let mut batched = Vec::new();
     let mut with_acl = Vec::new();
     for edit in edits {
         let path = edit.path().clone();
-        match edit {
+        match (edit, detail) {
             _ if is_unread(edit) => {}
-            Edit::SetAcl { .. } => with_acl.push(read_acl(conn, path)),
-            Edit::Delete(_) => batched.push(of_delete(path)),
+            _ if is_acl(edit) => with_acl.push(read_acl(conn, path)),
+            (_, Detail::Stats) | (Edit::Delete(_), Detail::Results) => {
+                batched.push(Read::Exists(path))
+            }
             _ => batched.push(Read::Get(path)),
         }
     }
     // The prefix of a sequential node may end with a slash, and is then no path to sync.
     let parent = first.path().parent().filter(|_| first.path().is_bare_prefix());
     // The reads are queued behind the sync, so that it costs no round trip of its own.
-    let (synced, nodes, acls) = tokio::join!(
+    let (synced, mut nodes, acls) = tokio::join!(
         pin.sync(conn, parent.as_ref().unwrap_or(first.path())),
         read_entries(conn, batched),
         stream::iter(with_acl).buffered(MAX_CONCURRENT_ACLS).collect::<Vec<_>>()
@@ -81,6 +90,16 @@ pub(super) async fn read_with(
     let lacks_root = |err: &Error| err.kind() == ErrorKind::NoCellRoot;
     synced
         .or_else(|err| if lacks_root(&err) && is_cell(first.path()) { Ok(()) } else { Err(err) })?;
+    // With the `ADMIN` permission alone, newer servers show a node's stat only with its ACL.
+    let batched = edits.iter().filter(|edit| !is_unread(edit) && !is_acl(edit));
+    let mut rereads = Vec::new();
+    for (edit, node) in batched.zip(&mut nodes) {
+        if matches!((edit, &node), (Edit::SetAcl { .. }, Err(err)) if err.kind() == ErrorKind::NoAuth)
+        {
+            rereads.push(async move { *node = read_acl(conn, edit.path().clone()).await });
+        }
+    }
+    stream::iter(rereads).buffered(MAX_CONCURRENT_ACLS).collect::<()>().await;
     let mut nodes = nodes.into_iter();
     let mut acls = acls.into_iter();
     let mut all = Vec::new();
@@ -162,7 +181,10 @@ async fn compare_page(
     let mut open = open_edits(page, progress);
     open.retain(|(index, edit)| is_unknown(*index) || !earlier.skip_or_note_create(edit));
     let edits: Vec<_> = open.iter().map(|(_, edit)| *edit).collect();
-    let mut nodes = read(conn, &progress.pin, &edits).await?;
+    // Only the data shows whether a lost write was applied.
+    let has_lost = open.iter().any(|(index, _)| is_unknown(*index));
+    let detail = if has_lost { Detail::Results } else { for_versions(progress) };
+    let mut nodes = read(conn, &progress.pin, &edits, detail).await?;
     // After the lost create of a protected node, the ACL is compared, too. Otherwise an unprotected node that another
     // client has created with the same data would pass for the result.
     let protected = open.iter().zip(&mut nodes).filter_map(|((index, edit), node)| {
@@ -273,7 +295,7 @@ pub(super) async fn verify(
             progress.state(*index) == EditState::Applied && edit.is_conditional()
         };
         let applied: Vec<_> = page.numbered().filter(is_applied).map(|(_, edit)| edit).collect();
-        let nodes = read(conn, &progress.pin, &applied).await?;
+        let nodes = read(conn, &progress.pin, &applied, Detail::Results).await?;
         for (edit, node) in applied.into_iter().zip(nodes) {
             // The change may have revoked the READ permission.
             let Ok(node) = node else { continue };
@@ -492,7 +514,7 @@ impl CellWriter<'_> {
             matches!(edit, Edit::Set { .. } | Edit::SetAcl { .. } | Edit::Delete(_))
         };
         let (indices, edits): (Vec<_>, Vec<_>) = run.iter().copied().filter(replaces).unzip();
-        let nodes = read(self.conn, &progress.pin, &edits).await?;
+        let nodes = read(self.conn, &progress.pin, &edits, for_versions(progress)).await?;
         for ((index, edit), node) in indices.into_iter().zip(edits).zip(nodes) {
             // An earlier edit may have revoked the READ permission.
             let Ok(node) = node else { continue };
@@ -512,7 +534,7 @@ impl CellWriter<'_> {
         let connection = connection_of(&self.progress.pin);
         if connection != std::mem::replace(&mut self.connection, connection) {
             let samples: Vec<_> = self.samples.iter().collect();
-            let nodes = read(self.conn, &self.progress.pin, &samples).await?;
+            let nodes = read(self.conn, &self.progress.pin, &samples, Detail::Results).await?;
             for (edit, node) in samples.into_iter().zip(nodes) {
                 if node.is_ok_and(|node| is_as_planned(edit, node.as_ref())) {
                     let err = Error::new(OPERATION, edit.path(), ErrorKind::Contended);

@@ -5,6 +5,7 @@
 
 use std::collections::{HashMap, HashSet, hash_map};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use zkcells::internal::tree::parent_options;
@@ -69,6 +70,8 @@ pub enum Edit {
         path: ZkPath,
         /// The number of its nodes when the plan was made.
         nodes: usize,
+        /// Its descendants at that time, or none. They only save a walk, so they are not stored.
+        listed: Arc<[ZkPath]>,
     },
 }
 

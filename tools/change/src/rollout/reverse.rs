@@ -22,7 +22,7 @@ use zkcells::{
 use zkcells_data::sources::hidden_acl;
 
 use super::acls::{add_acls, or_empty};
-use super::apply::{MAX_ROUNDS, Part, read_with};
+use super::apply::{Detail, MAX_ROUNDS, Part};
 use super::plan::{after_create, after_set_acl, counter_too_high, key_of, unrestorable};
 use super::planning::missing_parents;
 use super::progress::{
@@ -178,7 +178,7 @@ async fn read_nodes(
 ) -> Result<Vec<Result<Option<Entry>>>> {
     let edits: Vec<&Edit> = numbered.iter().map(|(_, edit)| *edit).collect();
     // Only its data shows whether a deleted node has been restored.
-    let mut nodes = read_with(conn, &progress.pin, &edits, Read::Get).await?;
+    let mut nodes = apply::read(conn, &progress.pin, &edits, Detail::All).await?;
     let mut without_acl = Vec::new();
     let mut without_data = Vec::new();
     for ((index, edit), node) in numbered.iter().zip(&mut nodes) {

@@ -225,11 +225,11 @@ async fn send_alone(conn: &dyn Conn, pin: &TreePin, edit: &Edit) -> Sent {
             let op = Op::set_acl(acl.clone(), Version::Exact(before.stat.aversion));
             pin.send(conn, Request::new(op, before.path.clone()))
         }
-        (Edit::DeleteAll { path, .. }, _) => {
+        (Edit::DeleteAll { path, listed, .. }, _) => {
             // Pin the subtree before `sync`, so that `sync` verifies the session that sends the deletes.
             let subtree = TreePin::take(conn, path).await?;
             pin.sync(conn, path).await?;
-            return if_exists(subtree.remove_all(conn, path).await).map(|_| Written::Done);
+            return if_exists(subtree.remove_all(conn, path, listed).await).map(|_| Written::Done);
         }
         _ => return Err(Error::new(OPERATION, edit.path(), ErrorKind::BadArguments)),
     };

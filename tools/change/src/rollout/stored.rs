@@ -199,7 +199,9 @@ impl From<Edit> for StoredEdit {
             }
             Edit::RaiseVersion(node) => Self::RaiseVersion(store_node(node)),
             Edit::Blind(op) => store_op(op),
-            Edit::DeleteAll { path, nodes } => Self::DeleteAll { path: path.to_string(), nodes },
+            Edit::DeleteAll { path, nodes, .. } => {
+                Self::DeleteAll { path: path.to_string(), nodes }
+            }
         }
     }
 }
@@ -236,7 +238,7 @@ impl TryFrom<StoredEdit> for Edit {
                 Self::Blind(MultiOp::check(ZkPath::new(path)?, load_version(version)))
             }
             StoredEdit::DeleteAll { path, nodes } => {
-                Self::DeleteAll { path: ZkPath::new(path)?, nodes }
+                Self::DeleteAll { path: ZkPath::new(path)?, nodes, listed: Default::default() }
             }
             StoredEdit::Unknown => return Err(ErrorKind::Unsupported.into()),
         })

@@ -795,7 +795,7 @@ async fn no_write_reaches_the_tree_to_which_the_address_has_switched() {
             let (cell, edits) = if is_create {
                 ("new", plan_put(&first, &new, "x").await)
             } else {
-                ("a", vec![Edit::DeleteAll { path: jobs.clone(), nodes: 2 }])
+                ("a", vec![Edit::DeleteAll { path: jobs.clone(), nodes: 2, listed: [].into() }])
             };
             let pin = TreePin::take(&first, edits[0].path()).await.unwrap();
             let mut rollout = Rollout::new(edits.into_iter().collect());

@@ -263,7 +263,10 @@ impl Pass<'_> {
         if !self.result.skipped.is_empty() {
             deletes = Plan::default();
         }
-        for (root, before) in identities.into_iter().filter(|_| !deletes.is_empty()) {
+        // The source may have become a cut while it was compared.
+        let needs_check =
+            !deletes.is_empty() && !matches!(source.consistency(), Consistency::At(_));
+        for (root, before) in identities.into_iter().filter(|_| needs_check) {
             check_root_identity(source, root, before).await?;
         }
         if self.lacks_acls {

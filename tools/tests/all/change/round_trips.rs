@@ -46,6 +46,17 @@ async fn work(name: &str, near: &dyn Conn, far: &dyn Conn) -> Result<()> {
             }
             apply(far, &mut Rollout::new(plan)).await
         }
+        "set" => {
+            let mut plan = Plan::default();
+            for (path, _) in leaves("/a") {
+                let node = near.get(&path).await?;
+                plan.push(Edit::Set {
+                    before: Entry::new(path, node.data, node.stat),
+                    data: "y".into(),
+                });
+            }
+            apply(far, &mut Rollout::new(plan)).await
+        }
         "rm -r" => apply(far, &mut Rollout::new(plan_removal(far, &top).await?)).await,
         _ => panic!("{name} is unknown"),
     }
@@ -58,9 +69,10 @@ async fn plans_and_reports_take_few_round_trips_and_download_no_data_twice() {
     // Each row works on the trees that the earlier rows have left.
     let rows = [
         ("cp -r", 80, LEAVES),
-        ("who", 60, LEAVES),
+        ("who", 15, LEAVES),
         ("fingerprints", 12, 0),
         ("subtree fingerprint", 15, 0),
+        ("set", 12, 0),
         ("acl set -R", 40, 0),
         ("rm -r", 70, LEAVES),
     ];

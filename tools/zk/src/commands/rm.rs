@@ -173,14 +173,16 @@ impl Removal<'_> {
 
     /// Returns the edit that deletes whatever is there.
     async fn plan_without_undo(&self, path: &ZkPath) -> Result<Edit, Error> {
-        let nodes = tree::walk_partial(self.conn, path).await.and_then(|mut walked| {
+        let listed = tree::walk_partial(self.conn, path).await.and_then(|mut walked| {
             walked.failed.retain(|it| it.error.kind() != ErrorKind::NoAuth);
-            walked.complete().map(|below| below.len() + 1)
+            walked.complete()
         });
         // A node that may not be listed is deleted only if it has no children.
-        let nodes =
-            nodes.or_else(|err| if err.kind() == ErrorKind::NoAuth { Ok(1) } else { Err(err) })?;
-        Ok(Edit::DeleteAll { path: path.clone(), nodes })
+        let listed = match listed {
+            Err(err) if err.kind() == ErrorKind::NoAuth => Vec::new(),
+            listed => listed?,
+        };
+        Ok(Edit::DeleteAll { path: path.clone(), nodes: listed.len() + 1, listed: listed.into() })
     }
 }
 
