@@ -17,10 +17,10 @@ use futures::{FutureExt as _, SinkExt as _, Stream, StreamExt as _, stream};
 use regex::bytes::{Regex, RegexBuilder};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use zkcells::internal::tree::{read_entries, scan_all};
+use zkcells::internal::tree::scan_all;
 use zkcells::tree::{Entry, ScanOptions};
 use zkcells::wildcard::Pattern;
-use zkcells::{Conn, Error, ErrorKind, Read, ScopedConn, ZkPath};
+use zkcells::{Conn, Error, ErrorKind, ScopedConn, ZkPath};
 use zkcells_data::inspect::who::WhoReport;
 
 use super::extract::{Params, Source};
@@ -35,8 +35,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_ERRORS: usize = 20;
 /// How many nodes `/v1/locks` searches below each match.
 const MAX_LOCK_NODES: usize = 20_000;
-/// How many nodes `/v1/match` reads at once.
-const NODES_PER_READ: usize = 32;
+/// How many matches `/v1/locks` searches at once. Their lists fill at most half of a session's queue.
+const MAX_CONCURRENT_ROOTS: usize = 32;
 /// How many of the largest subtrees, called parts, `/v1/usage` names for one cell.
 const MAX_PARTS: usize = 100;
 /// How many parts are collected before the small ones are dropped, so that sorting is rare.
@@ -208,21 +208,16 @@ pub(super) async fn matching(request: SearchRequest) -> Reply<Response> {
 }
 
 async fn send_matching(search: &mut CellSearch) {
-    for paths in search.first_roots().await.chunks(NODES_PER_READ) {
-        let reads = paths.iter().cloned().map(Read::Get).collect();
-        for found in read_entries(&*search.conn, reads).await {
-            let is_down = found.as_ref().is_err_and(Error::is_unavailable);
-            if let Some(Entry { path, data, stat, .. }) = search.count(found).await {
-                let hash = sha256(&data);
-                let mut node = json!({ "path": path.as_str(), "stat": stat, "sha256": hash });
-                if search.is_literal {
-                    node["decoded"] = nodes::decoded(path, data).await.into();
-                }
-                search.send("node", node).await;
-            } else if is_down {
-                return;
-            }
+    let conn = search.conn.clone();
+    let only_roots = ScanOptions::default().with_max_depth(0);
+    let mut entries = scan_all(&*conn, search.first_roots().await, only_roots);
+    while let Some(found) = entries.next().await {
+        let Some(Entry { path, data, stat, .. }) = search.count(found).await else { continue };
+        let mut node = json!({ "path": path.as_str(), "stat": stat, "sha256": sha256(&data) });
+        if search.is_literal {
+            node["decoded"] = nodes::decoded(path, data).await.into();
         }
+        search.send("node", node).await;
     }
 }
 
@@ -232,8 +227,13 @@ pub(super) async fn locks(request: SearchRequest) -> Reply<Response> {
 }
 
 async fn send_locks(search: &mut CellSearch) {
-    for root in search.first_roots().await {
-        let report = match WhoReport::below(&*search.conn, &root, MAX_LOCK_NODES, |_| {}).await {
+    let conn = search.conn.clone();
+    let roots = search.first_roots().await;
+    let below = |root| WhoReport::below(&*conn, root, MAX_LOCK_NODES, |_| {}).boxed();
+    let reports: Vec<_> = roots.iter().map(below).collect();
+    let mut reports = stream::iter(reports).buffered(MAX_CONCURRENT_ROOTS).boxed();
+    while let Some(report) = reports.next().await {
+        let report = match report {
             Ok(report) => report,
             Err(err) if err.kind() == ErrorKind::NoNode => continue,
             Err(err) => WhoReport { places: Vec::new(), failed: vec![err] },
@@ -323,10 +323,10 @@ async fn send_usage(search: &mut CellSearch) {
         roots.first().map_or(0, |it| it.components().count()) + usize::from(search.is_literal);
     let mut parts = Vec::<SubtreeSize>::new();
     let mut total = 0;
-    let mut entries = scan_all(&*conn, roots, ScanOptions::default());
+    let mut entries = scan_all(&*conn, roots, ScanOptions::default().without_data());
     while let Some(found) = entries.next().await {
-        let Some(Entry { path, data, .. }) = search.count(found).await else { continue };
-        let size = data.len() as u64;
+        let Some(Entry { path, stat, .. }) = search.count(found).await else { continue };
+        let size = u64::from(stat.data_length.unsigned_abs());
         total += size;
         if path.components().count() == depth {
             if parts.len() > MAX_COLLECTED_PARTS {

@@ -63,7 +63,8 @@ async fn the_data_of_a_directory_of_files_is_not_read_for_its_stats() {
         let mut log = proxy.log();
         log.retain(|it| it.direction == Direction::ToServer);
         log.retain(|it| {
-            matches!(it.op, Some(OpCode::MultiRead | OpCode::GetData | OpCode::GetChildren))
+            let is_list = matches!(it.op, Some(OpCode::GetChildren | OpCode::GetChildren2));
+            is_list || matches!(it.op, Some(OpCode::MultiRead | OpCode::GetData))
         });
         let paths: Vec<String> = log.into_iter().flat_map(|it| it.paths).collect();
         let names = paths.iter().filter_map(|path| path.strip_prefix("/app/files/"));

@@ -20,8 +20,8 @@ use crate::term::names::{display_name, shell_quoted};
 use crate::term::output::{Output, print_message, table_with_header};
 use crate::term::progress::Progress;
 
-/// How many paths are read at the same time.
-const MAX_CONCURRENT_READS: usize = 128;
+/// How many paths are read at the same time. A session's queue has room for the lists of so many searches.
+const MAX_CONCURRENT_READS: usize = 64;
 
 /// The arguments of `zk who`.
 #[derive(Debug, clap::Args)]

@@ -1,34 +1,26 @@
 //! Searches a subtree for locks, elections, barriers and other ephemeral nodes.
 //!
-//! First, a [`Search`] walks the subtree in batches, and notes the paths that may be recipes in use. Then only these
+//! First, a [`Search`] scans the subtree, and notes the paths that may be recipes in use. Then only these
 //! paths are inspected as by [`find`], which takes several requests each. A *plain* node belongs to no recipe.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::inspect::recipes::{is_contender, recipe_of};
-use futures::future::join_all;
 use futures::stream;
 use futures::stream::StreamExt as _;
+use parking_lot::Mutex;
 use zkcells::internal::NodeKind;
-use zkcells::internal::tree::{BatchReader, Window, read_batch, read_entries, scan_all};
-use zkcells::tree::ScanOptions;
-use zkcells::{CellName, Cells, Conn, Error, ErrorKind, Node, Read, ReadReply, Stat, ZkPath};
+use zkcells::internal::tree::{ScanFilter, scan_all, scan_filtered};
+use zkcells::tree::{Entry, ScanOptions};
+use zkcells::{Cells, Conn, Error, ErrorKind, Node, ZkPath};
 
 use super::{Finding, Foreign, Holder, LAST_RUN, WorkQueue, find, find_in_search};
 
 /// How many of the found paths are read at the same time.
 const MAX_CONCURRENT_READS: usize = 64;
-/// How many nodes the search reads at the same time.
-const NODES_PER_ROUND: usize = 1024;
-/// A longer list of children gets its own request, which bounds the size of replies.
-const MAX_BATCHED_CHILDREN: i32 = 256;
-/// How many nodes of a round are sampled for their size.
-const SAMPLES_PER_ROUND: usize = 8;
 /// The data of a larger node is not worth reading. Only a cyclic barrier has that much, and the names of its
 /// children show it, too.
-const MAX_DATA_BYTES: i32 = 4096;
-/// Bounds the data in memory, in case the sample has missed large nodes.
-const DATA_WINDOW: Window = Window { reads: 128, batches: 4 };
+const MAX_DATA_BYTES: usize = 4096;
 
 /// The participants at and below a path.
 #[derive(Debug, Default)]
@@ -64,7 +56,7 @@ impl WhoReport {
     /// Returns the report for the first `max_nodes` nodes of the subtree `top`.
     ///
     /// If `top` itself is a recipe, only recipes are added from below.
-    /// `on_nodes` gets the number of nodes in each round of the search.
+    /// `on_nodes` gets the number of nodes that were read since its last call.
     ///
     /// # Errors
     ///
@@ -164,28 +156,56 @@ fn add_rival_semaphores(places: &mut Vec<(ZkPath, Finding)>) {
     places.extend(rivals);
 }
 
-/// Returns those of `paths` that have much data. Errors are left to the next read.
-async fn large_nodes(conn: &dyn Conn, paths: &[ZkPath]) -> BTreeMap<ZkPath, Stat> {
-    let entries = read_entries(conn, paths.iter().cloned().map(Read::Exists).collect()).await;
-    let large = entries.into_iter().flatten().filter(|it| it.stat.data_length > MAX_DATA_BYTES);
-    large.map(|entry| (entry.path, entry.stat)).collect()
-}
-
-/// A walk that finds the paths in use. Each round reads many nodes, and then their children.
+/// What the lists of a search show, before its nodes arrive.
 #[derive(Default)]
-struct Search {
-    unread: Vec<ZkPath>,
+struct Listed {
     /// Whether the top has children, and none in which `find` would look for an election or a last run.
     has_plain_top: bool,
-    /// The closed barriers, the work queues, and the possible recipes that are in use. Each must be inspected.
-    paths: BTreeSet<ZkPath>,
     /// The directories whose data, or whose names, could belong to a recipe.
     possible_recipes: BTreeSet<ZkPath>,
+    /// The directories that look like work queues, with their children, which are not read unless they are no queue.
+    possible_queues: Vec<(ZkPath, Vec<String>)>,
+}
+
+/// Keeps the scan of `top` away from large data and from the items of queues.
+struct SearchFilter {
+    top: ZkPath,
+    listed: Mutex<Listed>,
+}
+
+impl ScanFilter for SearchFilter {
+    fn max_data_bytes(&self) -> usize {
+        MAX_DATA_BYTES
+    }
+
+    fn enters(&self, path: &ZkPath, names: &[String]) -> bool {
+        let mut listed = self.listed.lock();
+        if *path == self.top {
+            let is_special =
+                |name: &String| name == LAST_RUN || NodeKind::may_hold_candidates(name);
+            listed.has_plain_top = !names.iter().any(is_special);
+        }
+        if names.iter().map(String::as_str).chain([path.name()]).any(NodeKind::is_name_in_recipe) {
+            listed.possible_recipes.insert(path.clone());
+        }
+        let may_be_queue = WorkQueue::may_have(names);
+        if may_be_queue {
+            listed.possible_queues.push((path.clone(), names.to_vec()));
+        }
+        !may_be_queue
+    }
+}
+
+/// A scan that finds the paths in use.
+#[derive(Default)]
+struct Search {
+    /// The closed barriers, the work queues, and the possible recipes that are in use. Each must be inspected.
+    paths: BTreeSet<ZkPath>,
     /// The ephemeral children of the other directories, which need no further requests.
     members: BTreeMap<ZkPath, Vec<Holder>>,
     failed: Vec<Error>,
-    /// The cells that are unreachable. Paths outside of cells have `None`.
-    down: BTreeSet<Option<CellName>>,
+    /// Whether the top is a directory with children, and no recipe by its data and their names.
+    has_plain_top: bool,
 }
 
 impl Search {
@@ -195,171 +215,101 @@ impl Search {
         max_nodes: usize,
         mut on_nodes: impl FnMut(usize) + Send,
     ) -> Search {
-        let mut search = Search { unread: vec![top.clone()], ..Search::default() };
-        let mut budget = max_nodes;
-        while !search.unread.is_empty() {
-            if budget == 0 {
-                let why = format!("only {max_nodes} nodes were searched; choose a smaller subtree");
-                search.failed.push(Error::new("who", top, ErrorKind::TooLarge).with_detail(why));
-                break;
+        let mut search = Search::default();
+        let filter = SearchFilter { top: top.clone(), listed: Mutex::default() };
+        let mut options = ScanOptions::default();
+        options.max_round = Some(max_nodes);
+        let mut roots = vec![top.clone()];
+        let mut nodes = 0;
+        while !roots.is_empty() && nodes <= max_nodes {
+            let mut entries = scan_filtered(conn, roots, options.clone(), &filter);
+            while let Some(entry) = entries.next().await {
+                nodes += 1;
+                if nodes > max_nodes {
+                    let why =
+                        format!("only {max_nodes} nodes were searched; choose a smaller subtree");
+                    search
+                        .failed
+                        .push(Error::new("who", top, ErrorKind::TooLarge).with_detail(why));
+                    break;
+                }
+                match entry {
+                    Ok(entry) => search.note(entry, &mut filter.listed.lock()),
+                    Err(err) => search.fail(err),
+                }
+                on_nodes(1);
             }
-            let count = search.unread.len().min(NODES_PER_ROUND).min(budget);
-            let round = search.unread.split_off(search.unread.len() - count);
-            search.read_round(conn, round).await;
-            // The first round reads only `top`, so `unread` now has its children.
-            if budget == max_nodes {
-                let is_special =
-                    |it: &ZkPath| it.name() == LAST_RUN || NodeKind::may_hold_candidates(it.name());
-                search.has_plain_top =
-                    !search.unread.is_empty() && !search.unread.iter().any(is_special);
-            }
-            budget -= count;
-            on_nodes(count);
+            drop(entries);
+            let queues = std::mem::take(&mut filter.listed.lock().possible_queues);
+            roots = search.find_queues(conn, queues).await;
         }
+        let listed = filter.listed.into_inner();
+        search.has_plain_top = listed.has_plain_top && !listed.possible_recipes.contains(top);
         search.paths.retain(|path| path.is_in(top));
         search
     }
 
     /// Returns the ephemeral children of `top`, if the search has shown that it is a directory and no recipe.
     fn take_plain_top(&mut self, top: &ZkPath) -> Option<Vec<Holder>> {
-        let is_plain = self.has_plain_top
-            && self.failed.is_empty()
-            && !self.paths.contains(top)
-            && !self.possible_recipes.contains(top);
+        let is_plain = self.has_plain_top && self.failed.is_empty() && !self.paths.contains(top);
         is_plain.then(|| self.members.remove(top).unwrap_or_default())
     }
 
-    /// Reads and notes the nodes of `round`. Returns those that must be listed, with their stats.
-    async fn read_nodes(
+    /// Notes the work queues among `directories`, and returns the children of the others.
+    async fn find_queues(
         &mut self,
         conn: &dyn Conn,
-        mut round: Vec<ZkPath>,
-    ) -> BTreeMap<ZkPath, Stat> {
-        // Reading all stats would double the reads, so that is done only if a sample has a large node.
-        let step = round.len().div_ceil(SAMPLES_PER_ROUND).max(1);
-        let sample: Vec<_> = round.iter().step_by(step).cloned().collect();
-        // Even a large leaf is listed, because older servers show the stat of an unreadable node.
-        let mut to_list = large_nodes(conn, &sample).await;
-        if step > 1 && !to_list.is_empty() {
-            to_list = large_nodes(conn, &round).await;
-        }
-        round.retain(|path| !to_list.contains_key(path));
-        for (path, stat) in &to_list {
-            if is_contender(path) || stat.is_ephemeral() {
-                self.paths.extend(recipe_of(path));
-            }
-        }
-        let mut reader =
-            BatchReader::new(conn, round.into_iter().map(Read::Get).collect(), DATA_WINDOW);
-        while let Some(batch) = reader.next().await {
-            for (path, reply) in batch.into_replies() {
-                match reply {
-                    Ok(ReadReply::Node(node)) => {
-                        if node.stat.num_children > 0 {
-                            to_list.insert(path.clone(), node.stat);
-                        }
-                        self.note(path, node);
-                    }
-                    Ok(_) => {}
-                    Err(err) => self.fail(&path, err.at(&path)),
-                }
-            }
-        }
-        to_list
-    }
-
-    async fn read_round(&mut self, conn: &dyn Conn, round: Vec<ZkPath>) {
-        let mut batch = Vec::new();
-        let mut requests = Vec::new();
-        for (path, stat) in self.read_nodes(conn, round).await {
-            if stat.num_children > MAX_BATCHED_CHILDREN {
-                requests.push(vec![Read::Children(path)]);
+        mut directories: Vec<(ZkPath, Vec<String>)>,
+    ) -> Vec<ZkPath> {
+        let cell_of = |path: &str| ZkPath::new(path).and_then(|path| Cells::cell_of(&path)).ok();
+        let outages = self.failed.iter().filter(|err| err.is_unavailable());
+        let down: Vec<_> = outages.map(|err| cell_of(err.path())).collect();
+        directories.retain(|(path, _)| !down.contains(&cell_of(path.as_str())));
+        // A scan groups its roots by cell only where they are adjacent.
+        directories.sort();
+        let lookups = directories.iter().map(|(path, names)| WorkQueue::find(conn, path, names));
+        let lookups = stream::iter(lookups.collect::<Vec<_>>()).buffered(MAX_CONCURRENT_READS);
+        let queues: Vec<_> = lookups.collect().await;
+        let mut children = Vec::new();
+        for ((path, names), queue) in directories.into_iter().zip(queues) {
+            // If the lookup has failed, the children are searched as usual, and their reads report the error.
+            if let Ok(Some(_)) = queue {
+                self.paths.insert(path);
             } else {
-                batch.push(Read::Children(path));
+                children.extend(names.iter().map(|name| path.child(name)));
             }
         }
-        requests.push(batch);
-        let mut parents = Vec::new();
-        for (path, reply) in self.read(conn, requests).await {
-            let ReadReply::Children(names) = reply else { continue };
-            if names
-                .iter()
-                .map(String::as_str)
-                .chain([path.name()])
-                .any(NodeKind::is_name_in_recipe)
-            {
-                self.possible_recipes.insert(path.clone());
-            }
-            parents.push((path, names));
-        }
-        for parents in parents.chunks(MAX_CONCURRENT_READS) {
-            let queues = parents.iter().map(|(path, names)| WorkQueue::find(conn, path, names));
-            let queues = join_all(queues.collect::<Vec<_>>()).await;
-            for ((path, names), queue) in parents.iter().zip(queues) {
-                // The items of a work queue are not searched. If the lookup has failed, the children are searched as
-                // usual, and their reads report the error.
-                if let Ok(Some(_)) = queue {
-                    self.paths.insert(path.clone());
-                } else if !self.down.contains(&Cells::cell_of(path).ok()) {
-                    self.unread.extend(names.iter().rev().map(|name| path.child(name)));
-                }
-            }
-        }
+        children
     }
 
-    /// Notes the recipe in which the node `path` may take part, or keeps it as a plain ephemeral node.
-    fn note(&mut self, path: ZkPath, node: Node) {
-        if node.stat.num_children > 0 && NodeKind::is_data_of_recipe(&node.data) {
-            self.possible_recipes.insert(path.clone());
+    /// Notes the recipe in which `entry` may take part, or keeps it as a plain ephemeral node.
+    fn note(&mut self, Entry { path, data, stat, .. }: Entry, listed: &mut Listed) {
+        if stat.num_children > 0 && NodeKind::is_data_of_recipe(&data) {
+            listed.possible_recipes.insert(path.clone());
         }
-        let is_small = node.stat.data_length <= MAX_DATA_BYTES;
-        let kind = if is_small { NodeKind::of_data(&node.data) } else { None };
+        let is_small = stat.data_bytes() <= MAX_DATA_BYTES;
+        let kind = if is_small { NodeKind::of_data(&data) } else { None };
         let Some(parent) = path.parent() else { return };
         if is_contender(&path) || kind == Some(NodeKind::BarrierParty) {
             self.paths.extend(recipe_of(&path));
         } else if kind == Some(NodeKind::ClosedBarrier) {
             self.paths.insert(path);
-        } else if node.stat.is_ephemeral() {
-            if kind.is_some() || self.possible_recipes.contains(&parent) {
+        } else if stat.is_ephemeral() {
+            if !is_small || kind.is_some() || listed.possible_recipes.contains(&parent) {
                 self.paths.extend(recipe_of(&path));
             } else {
+                let node = Node { data, stat };
                 self.members.entry(parent).or_default().push(Holder::new(path, node));
             }
         }
     }
 
-    /// Sends `batches` concurrently, notes one error for each path that fails, and returns the other replies.
-    async fn read(&mut self, conn: &dyn Conn, batches: Vec<Vec<Read>>) -> Vec<(ZkPath, ReadReply)> {
-        let pending: Vec<_> = batches.iter().map(|reads| read_batch(conn, reads.clone())).collect();
-        let mut found = Vec::new();
-        let mut errors = BTreeMap::new();
-        for (reads, replies) in batches.into_iter().zip(join_all(pending).await) {
-            let replies = replies.unwrap_or_else(|err| vec![Err(err); reads.len()]);
-            for (read, reply) in reads.iter().zip(replies) {
-                match reply {
-                    Ok(reply) => found.push((read.path().clone(), reply)),
-                    Err(err) => drop(errors.insert(read.path().clone(), err)),
-                }
-            }
-        }
-        for (path, err) in errors {
-            self.fail(&path, err.at(&path));
-        }
-        found
-    }
-
-    fn fail(&mut self, path: &ZkPath, err: Error) {
-        match err.kind() {
-            ErrorKind::NoNode => {}
+    fn fail(&mut self, err: Error) {
+        let contender = ZkPath::new(err.path()).ok().filter(is_contender);
+        match (err.kind(), contender) {
+            (ErrorKind::NoNode, _) => {}
             // The name of a contender is enough.
-            ErrorKind::NoAuth if is_contender(path) => self.paths.extend(recipe_of(path)),
-            _ if err.is_unavailable() => {
-                let cell = Cells::cell_of(path).ok();
-                if self.down.insert(cell.clone()) {
-                    self.unread.retain(|other| Cells::cell_of(other).ok() != cell);
-                    self.failed.push(err);
-                }
-            }
+            (ErrorKind::NoAuth, Some(path)) => self.paths.extend(recipe_of(&path)),
             _ => self.failed.push(err),
         }
     }
@@ -370,7 +320,9 @@ mod tests {
     use std::sync::Arc;
 
     use zkcells::conn::plumbing::Op;
-    use zkcells::{Acl, ConnExt as _, Intercept, MemoryConn, Mode, Pending, Perms, Version, tree};
+    use zkcells::{
+        Acl, ConnExt as _, Intercept, MemoryConn, Mode, Pending, Perms, Read, Version, tree,
+    };
 
     use super::*;
 
@@ -411,6 +363,12 @@ mod tests {
         WhoReport::below(conn, &ZkPath::new(top).unwrap(), usize::MAX, |_| {}).await.unwrap()
     }
 
+    /// Returns the number of calls, apart from one list for each of the `directories`, which a session merges.
+    fn requests_without_lists(spy: &zkcells_testkit::Spy, directories: usize) -> usize {
+        assert!(spy.count("children") >= directories);
+        spy.take().len() - directories
+    }
+
     #[tokio::test]
     async fn nodes_are_read_in_batches() {
         let conn = MemoryConn::new();
@@ -419,7 +377,7 @@ mod tests {
         conn.create("/a/7/987/lock-", "", Mode::EphemeralSequential).await.unwrap();
         let spy = zkcells_testkit::Spy::new(conn);
         assert!(matches!(search(&spy, "/a").await.places[..], [(_, Finding::Queue(_))]));
-        let requests = spy.take().len();
+        let requests = requests_without_lists(&spy, 1021);
         assert!(requests < 60, "{requests}");
     }
 
@@ -433,7 +391,7 @@ mod tests {
         }
         let spy = zkcells_testkit::Spy::new(conn);
         assert_eq!(listed(&search(&spy, "/a").await).len(), 100);
-        let requests = spy.take().len();
+        let requests = requests_without_lists(&spy, 101);
         assert!(requests < 50, "{requests}");
     }
 

@@ -29,25 +29,29 @@ pub struct WorkQueue {
 }
 
 impl WorkQueue {
+    /// Whether a node with the children `names` may be a queue. Only [`find`](Self::find) can tell.
+    pub(super) fn may_have(names: &[String]) -> bool {
+        layout_of(names).is_some()
+    }
+
     /// Reads the queue at `path`, whose children are `names`; `None` if it is no queue.
     pub(super) async fn find(
         conn: &dyn Conn,
         path: &ZkPath,
         names: &[String],
     ) -> Result<Option<Self>, Error> {
-        let has = |wanted: &str| names.iter().any(|name| name == wanted);
-        let only = |known: &[&str]| names.iter().all(|name| known.contains(&name.as_str()));
-        let (layout, dirs, claims) = if has("items") && only(&NATIVE) {
+        let Some(layout) = layout_of(names) else { return Ok(None) };
+        let (dirs, claims) = if layout == "native" {
             let items = path.child("items");
             let buckets = children(conn, &items).await?;
             // An empty `items` alone is too little evidence of a queue.
-            let lacks_evidence = buckets.is_empty() && !has("claims");
+            let lacks_evidence = buckets.is_empty() && !names.iter().any(|name| name == "claims");
             if lacks_evidence || !buckets.iter().all(|name| is_bucket(name)) {
                 return Ok(None);
             }
-            ("native", buckets.iter().map(|name| items.child(name)).collect(), "claims")
-        } else if has("entries") && has("taken") && only(&KAZOO) {
-            ("kazoo", vec![path.child("entries")], "taken")
+            (buckets.iter().map(|name| items.child(name)).collect(), "claims")
+        } else if layout == "kazoo" {
+            (vec![path.child("entries")], "taken")
         } else {
             return Self::find_curator(conn, path, names).await;
         };
@@ -76,13 +80,7 @@ impl WorkQueue {
         path: &ZkPath,
         names: &[String],
     ) -> Result<Option<Self>, Error> {
-        let is_item = |name: &&String| {
-            let digits = name.bytes().rev().take_while(u8::is_ascii_digit).count();
-            name.starts_with("queue-") && digits >= 10
-        };
-        // Other children may be locks, which a queue would hide.
-        let is_queue = names.iter().all(|name| is_item(&name));
-        let Some(last) = names.iter().max().filter(|_| is_queue) else { return Ok(None) };
+        let Some(last) = names.iter().max() else { return Ok(None) };
         // The claims in a lock path have the same names, and so have the entries of ClickHouse's replication queue.
         let is_curator_item = match conn.get(path.child(last)).await {
             Ok(node) => !node.stat.is_ephemeral() && node.data.starts_with(&CURATOR_HEADER),
@@ -110,6 +108,24 @@ impl WorkQueue {
             .with("claimed", self.claimed)
             .with("set_aside", self.set_aside)
             .with_list("claims", self.claims.iter().map(claim))
+    }
+}
+
+/// Returns the layout of queues whose children are `names`.
+fn layout_of(names: &[String]) -> Option<&'static str> {
+    let has = |wanted: &str| names.iter().any(|name| name == wanted);
+    let only = |known: &[&str]| names.iter().all(|name| known.contains(&name.as_str()));
+    let is_curator_item = |name: &String| {
+        let digits = name.bytes().rev().take_while(u8::is_ascii_digit).count();
+        name.starts_with("queue-") && digits >= 10
+    };
+    if has("items") && only(&NATIVE) {
+        Some("native")
+    } else if has("entries") && has("taken") && only(&KAZOO) {
+        Some("kazoo")
+    } else {
+        // Other children may be locks, which a queue would hide.
+        (!names.is_empty() && names.iter().all(is_curator_item)).then_some("curator")
     }
 }
 
