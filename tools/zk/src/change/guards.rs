@@ -45,7 +45,7 @@ pub(crate) struct StepArgs {
 }
 
 impl GuardArgs {
-    /// Reads `source` as a cut.
+    /// Reads `source` as a cut, and counts its nodes in `progress`.
     ///
     /// Without `--allow-inconsistent`, it fails if each read was interrupted, or if the cut is inconsistent and this is
     /// not a dry run.
@@ -53,8 +53,8 @@ impl GuardArgs {
         self,
         source: &'a Location,
         options: &SyncOptions,
+        progress: Progress,
     ) -> Result<Cut<'a>, Error> {
-        let progress = Progress::new("nodes read");
         let cut_options = CutOptions { no_acl: !options.aspects.acl, base: None };
         let cut = Cut::take(source, cut_options, || progress.add(1)).await?;
         drop(progress);

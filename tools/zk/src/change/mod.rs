@@ -12,6 +12,7 @@ pub(crate) mod guards;
 pub(crate) mod identity;
 pub(crate) mod new_nodes;
 mod new_parents;
+mod pending_cut;
 mod planner;
 pub(crate) mod quotas;
 pub(crate) mod report;

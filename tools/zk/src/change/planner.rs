@@ -217,6 +217,10 @@ impl<'a> Planner<'a> {
     pub(crate) fn fail(&mut self, err: Error) {
         let is_known =
             |known: &Error| known.is_unavailable() && cell_of(known.path()) == cell_of(err.path());
+        // Each target of a copy fails with the error of their source.
+        if self.draft.failures.last().is_some_and(|last| last.to_string() == err.to_string()) {
+            return;
+        }
         if !err.is_unavailable() || !self.draft.failures.iter().any(is_known) {
             self.draft.failures.push(err);
         }
@@ -230,6 +234,13 @@ impl<'a> Planner<'a> {
 
     pub(crate) fn has_failures(&self) -> bool {
         !self.draft.failures.is_empty()
+    }
+
+    /// Whether so many `nodes` can be planned from reads that were made before they were added.
+    ///
+    /// A fingerprint must be older than the reads of its plan, and a small plan is sent without a comparison.
+    pub(crate) fn accepts_earlier_reads(&self, nodes: usize) -> bool {
+        self.args.save.is_none() && self.args.check.is_none() && nodes > NODES_PER_ROUND_TRIP
     }
 
     /// Notes that `path` was read, or why it could not be. Returns the value of `read`.
@@ -348,6 +359,10 @@ impl<'a> Planner<'a> {
         let progress = Progress::new("paths planned");
         progress.add_total(paths.len());
         let mut ahead = ReadAhead::new(conn.clone(), paths.to_vec());
+        // The nodes exist, and their edits will need their ACLs.
+        if parents == Parents::Irrelevant {
+            ahead = ahead.including_acls();
+        }
         // A small change reads its ACLs with its data, so that `finish_draft` needs no round trip.
         let is_small = paths.len() <= NODES_PER_ROUND_TRIP;
         let acls = read_acls(&*conn, if is_small { paths } else { &[] });
@@ -369,7 +384,7 @@ impl<'a> Planner<'a> {
         for (position, path) in paths.iter().enumerate() {
             let Some(node) = read else { break };
             progress.add(1);
-            let found = found_at(path, node, acls.next().flatten());
+            let found = found_at(path, node, acls.next().flatten().or(ahead.take_acl()));
             match found.and_then(|found| edit_of(position, path, found)) {
                 Ok(Some(create @ Edit::Create(_))) if names_parents => creates.push(create),
                 Ok(Some(create @ Edit::Create(_))) => {

@@ -4,16 +4,19 @@
 
 use std::sync::Arc;
 
+use futures::future::join;
 use zkcells::internal::MIRROR_SUFFIX;
-use zkcells::internal::tree::Scope;
+use zkcells::internal::tree::{Scope, is_mount};
 use zkcells::tree::{Pair, Versions};
 use zkcells::{Conn, Error, ErrorKind, ZkPath};
 use zkcells_change::{Depth, PlannedSync, SyncOptions, plan_sync};
 use zkcells_data::PathFilter;
+use zkcells_data::archive::Cut;
 use zkcells_data::sources::{Consistency, Source, Subtree, compared_scope};
 
 use super::excludes::{copy_beside, print_left_out};
 use super::guards::{GuardArgs, zxids_text};
+use super::pending_cut::PendingCut;
 use super::{JsonArgs, Planner, report};
 use crate::context::Context;
 use crate::exit::Stop;
@@ -77,14 +80,13 @@ impl TreeCopy<'_> {
                 .depend_on_scopes(std::slice::from_ref(self.source.scope()), Depth::Subtree)
                 .await;
         }
-        let cut = match self.guards.cut(self.source, self.options).await {
-            // Other sources of the command may still be copied, so the planner decides whether this stops the change.
-            Err(err) if err.kind() == ErrorKind::NoNode || err.is_unavailable() => {
-                planner.fail(err);
-                return Ok(());
-            }
-            cut => cut?,
-        };
+        let cut = PendingCut::new(self.source, self.guards, self.options);
+        // The cut leaves out the reserved nodes of an ensemble, which decides what is read in the targets.
+        let may_have_reserved =
+            self.source.scope().roots.iter().any(|root| is_mount(root) || is_cell_list(root));
+        if may_have_reserved && let Err(err) = cut.wait().await {
+            return fail_source(planner, err);
+        }
         let progress = Progress::new("nodes compared");
         let new_acls = planner.new_acls(context);
         let mut reads = Vec::new();
@@ -105,14 +107,22 @@ impl TreeCopy<'_> {
                 planner.pin_roots(&scope.roots).await;
             }
             scopes.push(scope);
-            progress.add_total(self.source.node_count().max(cut.nodes()));
             let mut options = self.options.clone();
             options.keeps_open_acls = new_acls.may_inherit(path);
             reads.push((path.clone(), self.plan_tree(&cut, target, options, &progress)));
         }
         planner.depend_on_scopes(&scopes, Depth::Subtree).await;
-        let copies = planner.run_reads(reads, Depth::Subtree, |plan, copy| copy.add_to(plan)).await;
+        let trees = reads.len();
+        let count =
+            |cut: &&Cut| progress.add_total(trees * self.source.node_count().max(cut.nodes()));
+        let taken = async { cut.wait().await.inspect(count) };
+        let copies = planner.run_reads(reads, Depth::Subtree, |plan, copy| copy.add_to(plan));
+        let (cut, copies) = join(taken, copies).await;
         drop(progress);
+        let cut = match cut {
+            Ok(cut) => cut,
+            Err(err) => return fail_source(planner, err),
+        };
         // The limit on steps applies to each target, not to their sum.
         if let Some((path, copy)) = copies.iter().max_by_key(|(_, copy)| copy.steps) {
             self.guards.steps.check(copy.steps, path, self.options)?;
@@ -132,7 +142,19 @@ impl TreeCopy<'_> {
         Ok(())
     }
 
+    /// Returns the copy of `source` to `target`. If the cut fails, its error replaces any other.
     async fn plan_tree(
+        &self,
+        source: &PendingCut<'_>,
+        target: Subtree<'_>,
+        options: SyncOptions,
+        progress: &Progress,
+    ) -> Result<PlannedSync, Error> {
+        let planned = self.plan_without_mirrors(source, target, options, progress).await;
+        source.wait().await.and(planned)
+    }
+
+    async fn plan_without_mirrors(
         &self,
         source: &dyn Source,
         mut target: Subtree<'_>,
@@ -222,4 +244,14 @@ impl TreeCopy<'_> {
         }
         Ok(copy)
     }
+}
+
+/// Reports why there is no cut. Other sources of the command may still be copied if this one is missing or down, so the
+/// planner decides whether that stops the change.
+fn fail_source(planner: &mut Planner<'_>, err: Error) -> Result<(), Stop> {
+    if err.kind() != ErrorKind::NoNode && !err.is_unavailable() {
+        return Err(err.into());
+    }
+    planner.fail(err);
+    Ok(())
 }

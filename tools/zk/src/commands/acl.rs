@@ -1,13 +1,13 @@
 //! `zk acl` and `zk chmod`: print and change ACLs.
 
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::str::FromStr;
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
-use zkcells::tree;
-use zkcells::tree::Entry;
-use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Perms, ZkPath};
+use zkcells::tree::{Entry, ScanOptions};
+use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Pending, Perms, Stat, ZkPath};
 use zkcells_change::Depth;
 use zkcells_change::openness::admits_others;
 use zkcells_change::rollout::Edit;
@@ -18,6 +18,7 @@ use crate::context::{Context, Missing};
 use crate::exit::Stop;
 use crate::input::acl::{parse_acl, split_entries};
 use crate::input::args::PathArgs;
+use crate::input::descendants::Descendants;
 use crate::input::target::{self, NodeTarget};
 use crate::term::names::{self, display_name};
 use crate::term::observed::with_listing_progress;
@@ -25,8 +26,11 @@ use crate::term::progress::Progress;
 
 /// How many ACLs are read at the same time.
 const MAX_CONCURRENT_READS: usize = 1000;
-/// How many subtrees are listed at the same time.
-const MAX_CONCURRENT_WALKS: usize = 64;
+/// How many subtrees are scanned at the same time. A session's queue has room for the requests of so many.
+const MAX_CONCURRENT_WALKS: usize = 32;
+
+/// The ACLs that a scan has read, each with the stat of its node.
+type ScannedAcls = HashMap<ZkPath, (Vec<Acl>, Stat)>;
 
 /// The arguments of `zk acl`.
 #[derive(Debug, clap::Args)]
@@ -184,14 +188,24 @@ async fn update_all(
     nodes: AclPathArgs,
     update: AclUpdate,
 ) -> Result<(), Stop> {
-    let (targets, failures) = resolve_nodes(context, &nodes).await;
+    let (tops, mut failures) = target::resolve_all(context, &nodes.nodes).await;
     let conn = context.conn.clone();
     let mut planner = Planner::new(conn.clone(), &update.plan, &nodes.nodes.paths.join(" "));
     planner.consent.accepts_lockouts = update.no_admin;
+    let pinned: Vec<_> =
+        tops.iter().filter(|_| nodes.recursive).map(|it| it.path.clone()).collect();
+    let scans = add_descendants(context, &nodes, tops, &mut failures);
+    let ((), (targets, mut scanned)) = tokio::join!(biased; planner.pin(&pinned), scans);
+    // The cells below their list are pinned only later, and no read of a plan may precede its pin.
+    if !planner.accepts_earlier_reads(targets.len()) || pinned.iter().any(names::is_cell_list) {
+        scanned.clear();
+    }
     failures.into_iter().for_each(|err| planner.fail(err));
     while planner.needs_attempt() {
-        let reads =
-            targets.iter().map(|target| (target.path.clone(), update.edits(&*conn, target)));
+        // A later attempt finds nothing in `scanned`, and reads the ACLs again.
+        let reads = targets.iter().map(|target| {
+            (target.path.clone(), update.edits(&*conn, target, scanned.remove(&target.path)))
+        });
         planner.add_all(reads.collect(), Depth::Node).await;
         planner.execute(context).await?;
     }
@@ -199,7 +213,8 @@ async fn update_all(
 }
 
 async fn print_all(context: &mut Context, nodes: AclPathArgs) -> Result<(), Stop> {
-    let (targets, failures) = resolve_nodes(context, &nodes).await;
+    let (tops, mut failures) = target::resolve_all(context, &nodes.nodes).await;
+    let (targets, mut scanned) = add_descendants(context, &nodes, tops, &mut failures).await;
     for err in failures {
         if nodes.recursive {
             context.report_subtree(Missing::Report, err)
@@ -212,8 +227,11 @@ async fn print_all(context: &mut Context, nodes: AclPathArgs) -> Result<(), Stop
     let progress = Progress::new("ACLs");
     progress.add_total(targets.len());
     let paths: Vec<_> = targets.iter().map(|target| target.path.clone()).collect();
-    let mut lists =
-        stream::iter(paths).map(move |path| conn.acl(path).start()).buffered(MAX_CONCURRENT_READS);
+    let read = move |path: ZkPath| match scanned.remove(&path) {
+        Some(acl) => Pending::ready(Ok(acl)),
+        None => conn.acl(path).start(),
+    };
+    let mut lists = stream::iter(paths).map(read).buffered(MAX_CONCURRENT_READS);
     for target in targets {
         let Some(list) = lists.next().await else { break };
         progress.add(1);
@@ -253,17 +271,22 @@ fn update(change: AclEdit, args: AclChangeArgs) -> (AclPathArgs, AclUpdate) {
     (args.nodes, AclUpdate { change, plan: args.plan, no_admin: args.no_admin })
 }
 
-/// Returns the nodes that `args` names, with their descendants if `-R` is given, and the parts that failed.
-async fn resolve_nodes(context: &mut Context, args: &AclPathArgs) -> (Vec<NodeTarget>, Vec<Error>) {
+/// Returns `targets`, with their descendants and ACLs if `-R` is given. Adds the parts that fail to `failures`.
+async fn add_descendants(
+    context: &mut Context,
+    args: &AclPathArgs,
+    targets: Vec<NodeTarget>,
+    failures: &mut Vec<Error>,
+) -> (Vec<NodeTarget>, ScannedAcls) {
     let mut nodes = Vec::new();
-    let (targets, mut failures) = target::resolve_all(context, &args.nodes).await;
+    let mut acls = ScannedAcls::new();
     if !args.recursive {
-        return (targets, failures);
+        return (targets, acls);
     }
     let conn = with_listing_progress(context.conn.clone());
     let mut walks = Vec::new();
     for target in &targets {
-        walks.push(tree::walk_partial(&conn, target.path.clone()));
+        walks.push(Descendants::scan(&conn, &target.path, ScanOptions::default().including_acls()));
     }
     let walks: Vec<_> = stream::iter(walks).buffered(MAX_CONCURRENT_WALKS).collect().await;
     for (target, walked) in targets.into_iter().zip(walks) {
@@ -271,7 +294,7 @@ async fn resolve_nodes(context: &mut Context, args: &AclPathArgs) -> (Vec<NodeTa
         let walked = walked.or_else(|err| match err.kind() {
             ErrorKind::NoAuth => {
                 failures.push(err);
-                Ok(zkcells::Partial::default())
+                Ok(Descendants::default())
             }
             _ => Err(err),
         });
@@ -280,18 +303,31 @@ async fn resolve_nodes(context: &mut Context, args: &AclPathArgs) -> (Vec<NodeTa
             continue;
         }
         let Some(walked) = context.check(target.missing, walked) else { continue };
-        failures.extend(walked.failed.into_iter().map(|it| it.error));
+        failures.extend(walked.failed);
         nodes.push(target);
-        nodes.extend(walked.found.into_iter().map(NodeTarget::found));
+        acls.extend(walked.top.map(|top| (top.path, (top.acl, top.stat))));
+        for (path, entry) in walked.nodes {
+            acls.extend(entry.map(|entry| (entry.path, (entry.acl, entry.stat))));
+            nodes.push(NodeTarget::found(path));
+        }
     }
-    (nodes, failures)
+    (nodes, acls)
 }
 
 impl AclUpdate {
     /// Returns the edit for `target`, unless its ACL stays as it is.
-    async fn edits(&self, conn: &dyn Conn, target: &NodeTarget) -> Result<Vec<Edit>, Error> {
+    async fn edits(
+        &self,
+        conn: &dyn Conn,
+        target: &NodeTarget,
+        scanned: Option<(Vec<Acl>, Stat)>,
+    ) -> Result<Vec<Edit>, Error> {
         let path = &target.path;
-        let (old, stat) = match conn.acl(path).await {
+        let found = match scanned {
+            Some(found) => Ok(found),
+            None => conn.acl(path).await,
+        };
+        let (old, stat) = match found {
             Err(err) if target.missing.ignores(&err) => return Ok(Vec::new()),
             found => found?,
         };

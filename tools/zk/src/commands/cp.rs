@@ -46,6 +46,7 @@ use crate::options::SideOptions;
 use crate::sys::directory::FoldedNames;
 use crate::term::describe::counted;
 use crate::term::output::print_message;
+use crate::term::progress::Progress;
 
 /// The largest number of copies in one batch.
 const MAX_BATCH_NODES: usize = 4000;
@@ -302,7 +303,7 @@ async fn write_directories(
             return Err(Stop::usage("", RECURSIVE_ENDPOINTS));
         };
         let from = source.location(context, from);
-        let cut = args.guards.cut(&from, &options).await?;
+        let cut = args.guards.cut(&from, &options, Progress::new("nodes read")).await?;
         write_directory(context, &cut, to.clone(), &options).await?;
     }
     Ok(())

@@ -1,13 +1,17 @@
 //! `zk ls`: lists the children of nodes, the nodes themselves, or all descendants.
 
+use std::collections::HashMap;
+
 use futures::stream;
 use futures::stream::StreamExt as _;
-use zkcells::{Cells, ConnExt as _, Error, ErrorKind, Read, ReadReply, Stat, ZkPath, tree};
+use zkcells::tree::ScanOptions;
+use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, Stat, ZkPath, tree};
 use zkcells_data::inspect::item::Item;
 
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
+use crate::input::descendants::Descendants;
 use crate::input::read_ahead::ReadAhead;
 use crate::input::target;
 use crate::input::target::NodeTarget;
@@ -65,18 +69,22 @@ pub(super) async fn run(context: &mut Context, mut args: LsArgs) -> Result<(), S
     }
     let targets = target::resolve(context, &args.nodes).await;
     let several = targets.len() > 1;
+    let mut known = HashMap::new();
     let lists = if args.itself {
         vec![Listing { parent: None, nodes: targets }]
     } else if args.recursive {
-        vec![Listing { parent: None, nodes: descendants(context, targets).await }]
+        vec![Listing {
+            parent: None,
+            nodes: descendants(context, &args, targets, &mut known).await,
+        }]
     } else {
         children(context, targets).await
     };
     // Stats and previews are read ahead in the order of `lists`, so the loop below must consume them under the same
     // conditions.
-    let unknown = lists.iter().flat_map(|list| &list.nodes).filter(|node| needs_stat(&args, node));
-    let reads = unknown.map(|node| Read::Exists(node.path.clone())).collect();
-    let mut stats = context.read_all(reads, stat).await.into_iter();
+    let needed = lists.iter().flat_map(|list| &list.nodes).filter(|node| needs_stat(&args, node));
+    let mut stats =
+        stats_of(context, needed.map(|node| &node.path).collect(), &known).await.into_iter();
     let is_interactive = context.out.is_terminal() && !context.out.is_json();
     let decodes = args.long && (args.decode || is_interactive);
     let has_preview = |stat: &Result<Option<Stat>, Error>| {
@@ -118,6 +126,19 @@ fn needs_stat(args: &LsArgs, node: &NodeTarget) -> bool {
     args.long || !node.is_found
 }
 
+/// Returns the stats of `paths`, and reads those that are not `known`.
+async fn stats_of(
+    context: &Context,
+    paths: Vec<&ZkPath>,
+    known: &HashMap<ZkPath, Stat>,
+) -> Vec<Result<Option<Stat>, Error>> {
+    let unknown = paths.iter().filter(|path| !known.contains_key(**path));
+    let reads = unknown.map(|path| Read::Exists(ZkPath::clone(path))).collect();
+    let mut replies = context.read_all(reads, stat).await.into_iter();
+    let stat_of = |path| known.get(path).map(|stat| Ok(Some(*stat))).or_else(|| replies.next());
+    paths.into_iter().filter_map(stat_of).collect()
+}
+
 /// Lists the children of each node. With several nodes, a childless node is listed itself.
 async fn children(context: &mut Context, targets: Vec<NodeTarget>) -> Vec<Listing> {
     let several = targets.len() > 1;
@@ -146,8 +167,27 @@ struct Subtree {
     is_cell: bool,
 }
 
-/// Lists all descendants of the nodes.
-async fn descendants(context: &mut Context, targets: Vec<NodeTarget>) -> Vec<NodeTarget> {
+/// Reads the subtree `top`. Only `-l` needs more than its names.
+async fn read_subtree(conn: &dyn Conn, top: &ZkPath, args: &LsArgs) -> Result<Descendants, Error> {
+    if args.long {
+        return Descendants::scan(conn, top, ScanOptions::default()).await;
+    }
+    let walked = tree::walk_partial(conn, top).await?;
+    let nodes = walked.found.into_iter().map(|path| (path, None)).collect();
+    Ok(Descendants {
+        top: None,
+        nodes,
+        failed: walked.failed.into_iter().map(|it| it.error).collect(),
+    })
+}
+
+/// Lists all descendants of the nodes, and adds the `stats` that it reads.
+async fn descendants(
+    context: &mut Context,
+    args: &LsArgs,
+    targets: Vec<NodeTarget>,
+    stats: &mut HashMap<ZkPath, Stat>,
+) -> Vec<NodeTarget> {
     // Each cell is listed on its own, so that a failing cell does not affect the others.
     let mut tops = Vec::new();
     for target in targets {
@@ -163,13 +203,13 @@ async fn descendants(context: &mut Context, targets: Vec<NodeTarget>) -> Vec<Nod
     }
     let conn = with_listing_progress(context.conn.clone());
     let walks: Vec<_> =
-        tops.iter().map(|Subtree { top, .. }| tree::walk_partial(&conn, &top.path)).collect();
+        tops.iter().map(|Subtree { top, .. }| read_subtree(&conn, &top.path, args)).collect();
     let walks: Vec<_> = stream::iter(walks).buffered(MAX_CONCURRENT_WALKS).collect().await;
     let mut nodes = Vec::new();
     for (Subtree { top, is_cell }, walked) in tops.into_iter().zip(walks) {
         let walked = match walked {
             // The cell's own node does not exist yet, so the cell is empty.
-            Err(err) if is_cell && err.kind() == ErrorKind::NoNode => zkcells::Partial::default(),
+            Err(err) if is_cell && err.kind() == ErrorKind::NoNode => Descendants::default(),
             Err(err) => {
                 context.report_subtree(top.missing, err);
                 continue;
@@ -177,11 +217,14 @@ async fn descendants(context: &mut Context, targets: Vec<NodeTarget>) -> Vec<Nod
             Ok(walked) => walked,
         };
         context.count_success();
-        for failed in walked.failed {
-            context.report_subtree(top.missing, failed.error);
+        for err in walked.failed {
+            context.report_subtree(top.missing, err);
         }
         nodes.extend(is_cell.then_some(top));
-        nodes.extend(walked.found.into_iter().map(NodeTarget::found));
+        for (path, entry) in walked.nodes {
+            stats.extend(entry.map(|entry| (entry.path, entry.stat)));
+            nodes.push(NodeTarget::found(path));
+        }
     }
     nodes
 }

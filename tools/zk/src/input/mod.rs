@@ -3,6 +3,7 @@
 pub(crate) mod acl;
 pub(crate) mod address;
 pub(crate) mod args;
+pub(crate) mod descendants;
 pub(crate) mod directory;
 pub(crate) mod endpoint;
 pub(crate) mod ensembles;

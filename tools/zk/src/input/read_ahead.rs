@@ -7,13 +7,17 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::vec;
 
+use futures::future::join_all;
 use zkcells::internal::tree::{NODES_PER_ROUND_TRIP, read_entries, read_sized};
-use zkcells::{Conn, Error, Node, Read, ReadReply, ZkPath};
+use zkcells::{Acl, Conn, ConnExt as _, Error, Node, Read, ReadReply, Stat, ZkPath};
 
 /// How many stats are read ahead.
 const MAX_SIZED_NODES: usize = 2000;
 /// How many bytes are read ahead, unless a single node is larger.
 const MAX_BUFFERED_BYTES: usize = 16 << 20;
+
+/// The ACL of a node with the stat that came with it, if it was read.
+pub(crate) type KnownAcl = Option<(Vec<Acl>, Stat)>;
 
 /// Returns the data of many nodes, one after the other.
 pub(crate) struct ReadAhead {
@@ -23,12 +27,24 @@ pub(crate) struct ReadAhead {
     sized: VecDeque<(ZkPath, Result<Option<usize>, Error>)>,
     /// The replies for the first nodes of `sized` that have no error.
     ready: VecDeque<Result<Node, Error>>,
+    /// The ACLs of the nodes of `sized`, if they are read.
+    acls: Option<VecDeque<KnownAcl>>,
 }
 
 impl ReadAhead {
     pub(crate) fn new(conn: Arc<dyn Conn>, paths: impl IntoIterator<Item = ZkPath>) -> Self {
         let unread = Vec::from_iter(paths).into_iter();
-        ReadAhead { conn, unread, sized: VecDeque::new(), ready: VecDeque::new() }
+        ReadAhead { conn, unread, sized: VecDeque::new(), ready: VecDeque::new(), acls: None }
+    }
+
+    /// Reads ACLs in place of stats, so that they cost no further request. A few nodes need neither.
+    pub(crate) fn including_acls(self) -> Self {
+        ReadAhead { acls: Some(VecDeque::new()), ..self }
+    }
+
+    /// Returns the ACL of the node that `next` has just returned. It must be called for each node, or for none.
+    pub(crate) fn take_acl(&mut self) -> KnownAcl {
+        self.acls.as_mut()?.pop_front()?
     }
 
     /// Returns the next reply, in the order of the paths; `None` after the last. It is not cancel safe.
@@ -53,11 +69,25 @@ impl ReadAhead {
             return;
         }
         let paths: Vec<_> = self.unread.by_ref().take(MAX_SIZED_NODES).collect();
+        if let Some(acls) = &mut self.acls {
+            let replies = paths.iter().map(|path| self.conn.acl(path).start());
+            let replies = join_all(replies.collect::<Vec<_>>()).await;
+            for (path, reply) in paths.into_iter().zip(replies) {
+                let size = match &reply {
+                    Err(err) if err.is_unavailable() => Err(err.clone().with_op("get")),
+                    // The read of the data reports other errors.
+                    reply => Ok(reply.as_ref().ok().and_then(|(_, stat)| size_in(stat))),
+                };
+                self.sized.push_back((path, size));
+                acls.push_back(reply.ok());
+            }
+            return;
+        }
         let reads = paths.iter().cloned().map(Read::Exists).collect();
         let replies = read_entries(&*self.conn, reads).await;
         for (path, reply) in paths.into_iter().zip(replies) {
             let size = match reply {
-                Ok(entry) => Ok(usize::try_from(entry.stat.data_length).ok()),
+                Ok(entry) => Ok(size_in(&entry.stat)),
                 Err(err) => Err(err.with_op("get")),
             };
             self.sized.push_back((path, size));
@@ -82,6 +112,10 @@ impl ReadAhead {
             _ => Err(Error::unexpected_reply("get", read.path())),
         }));
     }
+}
+
+fn size_in(stat: &Stat) -> Option<usize> {
+    usize::try_from(stat.data_length).ok()
 }
 
 #[cfg(test)]
