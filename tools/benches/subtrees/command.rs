@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::process::Stdio;
 
+use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
@@ -77,8 +78,7 @@ impl Zk {
         }
         let output = self.command(arguments).output().await?;
         let errors = String::from_utf8_lossy(&output.stderr);
-        // `who` exits with 1 if nothing is held.
-        if !output.status.success() && !(arguments.starts_with("who") && errors.is_empty()) {
+        if !output.status.success() {
             return Err(format!("zk {arguments}: {}: {errors}", output.status).into());
         }
         Ok(output.stdout.iter().filter(|byte| **byte == b'\n').count())
@@ -113,16 +113,18 @@ pub(crate) fn fill_in(text: &str, shape: &Shape, trees: &Trees) -> String {
         .replace("NEW", &format!("/zk/sjc{new}"))
 }
 
-/// Reads the events of a search to their end, and fails if one reports an error.
-pub(crate) async fn search(server: &str, request: &str, pattern: &str) -> Outcome<()> {
+/// Reads the events of a search to their end, and returns how many nodes it has read without an error.
+pub(crate) async fn search(server: &str, request: &str, pattern: &str) -> Outcome<usize> {
     let mut stream = TcpStream::connect(server).await?;
     let query = format!("pattern={pattern}&name=none");
     let head = format!("GET {request}?{query} HTTP/1.0\r\nHost: {server}\r\n\r\n");
     stream.write_all(head.as_bytes()).await?;
     let mut reply = String::new();
     stream.read_to_string(&mut reply).await?;
-    if reply.contains("event: done") && reply.contains(r#""errors":0"#) {
-        return Ok(());
+    let done = reply.split("event: done\ndata: ").nth(1).and_then(|rest| rest.lines().next());
+    let done: Value = serde_json::from_str(done.unwrap_or("null"))?;
+    if let (Some(0), Some(nodes)) = (done["errors"].as_u64(), done["nodes"].as_u64()) {
+        return Ok(nodes.try_into()?);
     }
     Err(format!("{request}: {}", reply.chars().take(1000).collect::<String>()).into())
 }

@@ -196,7 +196,12 @@ impl Bench<'_> {
             match effect {
                 Effect::Reads => {}
                 Effect::Lists => check(&row, lines.min(shape.nodes() - 1), shape.nodes() - 1)?,
-                Effect::Changes => check(&row, self.remove(0, &trees.top).await?, shape.nodes())?,
+                Effect::Changes => {
+                    let last = shape.paths(&trees.top).into_iter().rfind(|it| it.ends_with("000"));
+                    let stat = self.direct[0].get(last.unwrap_or_default()).await?.stat;
+                    check(&row, (stat.version + stat.aversion).try_into()?, 1)?;
+                    check(&row, self.remove(0, &trees.top).await?, shape.nodes())?;
+                }
                 Effect::Copies => {
                     let copied = tree::walk(&self.direct[1], &trees.new).await?.len();
                     check(&row, copied, shape.descendants.len())?;
@@ -214,7 +219,12 @@ impl Bench<'_> {
     async fn http_rows(&mut self, shape: &Shape) -> Outcome<()> {
         for (request, pattern) in command::REQUESTS {
             let Some(row) = self.chosen(request, shape) else { continue };
-            if pattern != "TOP" && shape.matches > command::MAX_MATCHES {
+            let nodes = match pattern {
+                "MATCHES" => shape.matches,
+                "TOP/*" => shape.children(),
+                _ => shape.nodes(),
+            };
+            if pattern != "TOP" && nodes > command::MAX_MATCHES {
                 println!("{row:36} more matches than the request takes");
                 continue;
             }
@@ -225,7 +235,8 @@ impl Bench<'_> {
             // The first request opens the session.
             command::search(address, "/v1/match", "/zk/nyc/bench").await?;
             let pattern = command::fill_in(pattern, shape, &trees);
-            let ((), cost) = self.measure(command::search(address, request, &pattern)).await?;
+            let (found, cost) = self.measure(command::search(address, request, &pattern)).await?;
+            check(&row, found, nodes)?;
             print_row(&row, shape, &[cost]);
         }
         Ok(())

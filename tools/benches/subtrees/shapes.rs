@@ -36,6 +36,11 @@ impl Shape {
         self.descendants.len() + 1
     }
 
+    /// The number of children of the top.
+    pub(crate) fn children(&self) -> usize {
+        self.descendants.iter().filter(|path| path.matches('/').count() == 1).count()
+    }
+
     /// Returns the paths of the tree at `top`, parents first.
     pub(crate) fn paths(&self, top: &str) -> Vec<String> {
         let below = self.descendants.iter().map(|path| format!("{top}{path}"));
