@@ -1,6 +1,6 @@
 //! `zk acl` and `zk chmod`: print and change ACLs.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
 use std::str::FromStr;
 
@@ -215,6 +215,7 @@ async fn update_all(
 async fn print_all(context: &mut Context, nodes: AclPathArgs) -> Result<(), Stop> {
     let (tops, mut failures) = target::resolve_all(context, &nodes.nodes).await;
     let (targets, mut scanned) = add_descendants(context, &nodes, tops, &mut failures).await;
+    let reported: HashSet<_> = failures.iter().map(|err| err.path().to_owned()).collect();
     for err in failures {
         if nodes.recursive {
             context.report_subtree(Missing::Report, err)
@@ -236,6 +237,7 @@ async fn print_all(context: &mut Context, nodes: AclPathArgs) -> Result<(), Stop
         let Some(list) = lists.next().await else { break };
         progress.add(1);
         let list = match list {
+            Err(err) if nodes.recursive && reported.contains(err.path()) => continue,
             Err(err) if nodes.recursive && target.is_found => {
                 context.report_subtree(target.missing, err);
                 continue;

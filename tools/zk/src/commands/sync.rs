@@ -41,6 +41,7 @@ use crate::term::output::print_message;
 use crate::term::{prompt, snapshot_report};
 
 const TOP_ADVICE: &str = "name a node below it, or use --keep or --force-top";
+const RESTORE_ADVICE: &str = "leave out the target to restore it in place, name a node below it, or use --keep or --force-top";
 
 /// The arguments of `zk sync`.
 #[derive(Debug, clap::Args)]
@@ -270,14 +271,14 @@ async fn apply(
         }
     }
     let deletes = !flags.keep && (copy.prune || copy.source.as_directory().is_none());
+    let advice = if context.subcommand() == "restore" { RESTORE_ADVICE } else { TOP_ADVICE };
     if is_one_tree {
-        check_top(copy.source, target, flags).await?;
+        check_top(copy.source, target, flags, advice).await?;
     } else if let Some(top) =
         paths.iter().find(|path| is_cell_or_above(path) && deletes && !flags.force_top)
     {
         let from = display_name(copy.source.scope().top());
-        let advice =
-            if copy.prune { "name a node below it, or add --force-top" } else { TOP_ADVICE };
+        let advice = if copy.prune { "name a node below it, or add --force-top" } else { advice };
         return Err(Stop::usage(top.as_str(), format!("{from} would replace all of it; {advice}")));
     }
     for path in paths.iter().filter(|_| !address::is_address(text)) {
@@ -525,12 +526,17 @@ fn current_path(context: &Context, source: &Location) -> Option<ZkPath> {
 }
 
 /// Fails if a subtree or a chroot would replace a whole cell or ensemble, whose other nodes it never had.
-async fn check_top(source: &Location, target: &Location, flags: &SyncFlags) -> Result<(), Stop> {
+async fn check_top(
+    source: &Location,
+    target: &Location,
+    flags: &SyncFlags,
+    advice: &str,
+) -> Result<(), Stop> {
     if flags.keep || flags.force_top {
         return Ok(());
     }
     let refuse = |to: &ZkPath, what: &str| {
-        Err(Stop::usage(to.as_str(), format!("{what} would replace all of it; {TOP_ADVICE}")))
+        Err(Stop::usage(to.as_str(), format!("{what} would replace all of it; {advice}")))
     };
     let from = source.scope().top();
     let to = target.scope().top();
