@@ -8,7 +8,7 @@ use zkcells::wildcard::Pattern;
 use zkcells::{Acl, Auth, Cells, Hosts, MemoryEnsemble, ZkPath};
 use zkcells_change::fields::{self, FieldEdit, MissingFields};
 use zkcells_text::accounts::{self, AccountKind};
-use zkcells_text::{TextReader, json, properties, quoting};
+use zkcells_text::{TextReader, acl_lines, json, properties, quoting};
 
 /// A parser, with valid input from which other input is derived.
 pub(crate) struct Parser {
@@ -26,7 +26,7 @@ const fn parser(
     Parser { name, sample, check }
 }
 
-pub(crate) const PARSERS: [Parser; 18] = [
+pub(crate) const PARSERS: [Parser; 19] = [
     parser("encoding", b"\xff\xfea\0\x3d\xd8\x00\xde\n\0", encoding),
     parser("properties", b"# c\na\\ b = c\\\n  d\ne:\\u00e9 \n", java_properties),
     parser("size", b"1.5 MiB", size),
@@ -44,6 +44,7 @@ pub(crate) const PARSERS: [Parser; 18] = [
     parser("hosts", b"zk://a:1,[::1]:2/app", hosts),
     parser("pattern", br"/a/{b,c*}/[^d-f]\*?", pattern),
     parser("acl", b"ip:10.0.0.0/8:cdrwa", acl),
+    parser("acl-line", br#""a \"b\"/\u00e9" ip:::1:r"#, acl_line),
     parser("tree", br#"{"/a/b": "c", "/a": [1.10]}"#, tree),
     parser("patch-json", br#"a.b.-=2|{ "a.b" : [1], "c": {"d": "e"} }"#, patch),
     parser("patch-lines", b"b=3|# c\na = 1\r\nb=2", patch),
@@ -167,6 +168,18 @@ fn pattern(input: &[u8]) -> Option<()> {
 fn acl(input: &[u8]) -> Option<()> {
     let acl: Acl = text(input)?.parse().ok()?;
     assert_eq!(acl.notation().parse().ok(), Some(acl));
+    Some(())
+}
+
+/// A file that states the path of the input has one line, which is no comment and gives the same path.
+fn acl_line(input: &[u8]) -> Option<()> {
+    let (path, _) = acl_lines::split(text(input)?).filter(|(path, _)| !path.is_empty())?;
+    ZkPath::new(format!("/{path}")).ok()?;
+    let file = acl_lines::join(&path, "ip:::1:r");
+    let file = zkcells_text::decode(file.as_bytes()).expect("text");
+    let lines = zkcells_text::lines(&file).filter(|(_, line)| !line.starts_with('#'));
+    let stated: Vec<_> = lines.map(|(_, line)| acl_lines::split(line)).collect();
+    assert_eq!(stated, [Some((path, "ip:::1:r"))]);
     Some(())
 }
 

@@ -4,6 +4,7 @@
 //! secret.
 
 pub mod accounts;
+pub mod acl_lines;
 mod encoding;
 mod files;
 pub mod json;

@@ -22,6 +22,7 @@ use zkcells::tree::{Entry, ScanOptions, depth_first};
 use zkcells::{Acl, Cells, Error, ErrorKind, Stat, ZkPath, null};
 use zkcells_change::openness::is_open;
 use zkcells_data::sources::{EntryStream, Source};
+use zkcells_text::acl_lines;
 
 use super::acl::split_entries;
 use super::new_file::{self, Readers, file_error};
@@ -286,7 +287,7 @@ impl Directory {
             }
             let failed = |why: String| unusable(file, &format!("line {number}: {why}"));
             let (below, entries) =
-                split_acl_line(line).ok_or_else(|| failed("expected PATH ENTRIES".into()))?;
+                acl_lines::split(line).ok_or_else(|| failed("expected PATH ENTRIES".into()))?;
             let names: Vec<_> = below.split('/').filter(|it| !matches!(*it, "" | ".")).collect();
             let outer = prefix.unwrap_or_default();
             let inner = names.iter().skip(outer.len());
@@ -442,17 +443,6 @@ fn volume_files(top: &Path) -> Option<PathBuf> {
         .filter(|files| is_version && files.symlink_metadata().is_ok_and(|it| it.is_dir()))
 }
 
-/// Returns the path and the entries in a line of the ACL file. A path may be quoted as in JSON.
-fn split_acl_line(line: &str) -> Option<(String, &str)> {
-    if !line.starts_with('"') {
-        let (path, entries) = line.split_once(char::is_whitespace)?;
-        return Some((path.into(), entries.trim()));
-    }
-    let mut values = serde_json::Deserializer::from_str(line).into_iter();
-    let path = values.next()?.ok()?;
-    Some((path, line.get(values.byte_offset()..)?.trim()))
-}
-
 impl Source for Directory {
     fn scope(&self) -> &Scope {
         &self.scope
@@ -596,13 +586,11 @@ impl DirectoryWriter {
         if entries.contains(char::is_control) {
             return Err(io::Error::other("an ACL has a control character; use zk backup"));
         }
-        let is_plain = !below.contains(char::is_whitespace) && !below.starts_with(['#', '"']);
-        let below = if is_plain { below } else { serde_json::Value::from(below).to_string() };
         // Only its owner may read the file, because ACLs contain password hashes.
         let mut file = top.file(ACL_FILE.as_ref(), 0o600)?.ok_or_else(in_the_way)?;
         file.seek(SeekFrom::End(0))?;
         let separator = if std::mem::take(&mut self.lacks_line_end) { "\n" } else { "" };
-        writeln!(file, "{separator}{below} {entries}")
+        writeln!(file, "{separator}{}", acl_lines::join(&below, &entries))
     }
 
     fn read_known_acls(&mut self) -> io::Result<()> {
@@ -611,7 +599,7 @@ impl DirectoryWriter {
         let bytes = file.as_ref().map(read_acl_file).transpose()?.unwrap_or_default();
         let (_, text) = zkcells_text::editable(&bytes).map_err(io::Error::other)?;
         self.lacks_line_end = !text.is_empty() && !text.ends_with('\n');
-        let lines = zkcells_text::lines(&text).filter_map(|(_, line)| split_acl_line(line.trim()));
+        let lines = zkcells_text::lines(&text).filter_map(|(_, line)| acl_lines::split(line));
         self.known_acls = Some(lines.map(|(path, entries)| (path, entries.to_owned())).collect());
         Ok(())
     }
