@@ -194,6 +194,17 @@ mod tests {
         }
     }
 
+    /// A cache may have all lists, and must serve them while its cell is down.
+    #[tokio::test]
+    async fn a_cache_sends_no_count() {
+        let (conn, seen) = counting(tree(5000, &[]).await, Ok(Some(5000)));
+        assert_eq!(
+            walk(&crate::CachedConn::new(conn, Default::default()), "/t").await.unwrap().len(),
+            5000
+        );
+        assert_eq!(*seen.lock(), Seen::default());
+    }
+
     #[tokio::test]
     async fn a_subtree_that_loses_nodes_is_not_counted() {
         let memory = tree(5000, &[]).await;

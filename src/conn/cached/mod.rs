@@ -403,6 +403,8 @@ impl CacheState {
                 });
             }
             Op::Sync => return self.sync(request),
+            // The lists that a count would bound may all be cached, and their cell may be down.
+            Op::CountDescendants => return Pending::ready(Ok(Reply::Count(None))),
             _ => None,
         };
         let Some(kind) = cacheable_kind else {
