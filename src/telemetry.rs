@@ -18,7 +18,7 @@
 //! | | trace | `request`, with its `path` on the server, `result` and `took_ms` |
 //! | `zkcells::cells` | warn | `configuration`, with a `warning` about it |
 //! | `zkcells::conn::meta` | info, warn | `configuration reloaded`; `reload failed`, once for each reason |
-//! | `zkcells::mirror` | warn | a change to the [state](mirror::State) `Waiting` or `Stopped`, with the reason; `node skipped` and `node keeps its old ACL`, with the `path` and the `reason`; `reverted the writes of another client` and `closed` or `removed nodes that are no longer public`, with some `paths`; `the mirror has no credentials` and `ephemeral nodes are left out`, once |
+//! | `zkcells::mirror` | warn | a change to the [state](mirror::State) `Waiting` or `Stopped`, with the reason; `node skipped` and `node keeps its old ACL`, with the `path` and the `reason`; `reverted the writes of another client` and `closed` or `removed nodes that have lost readers`, with some `paths`; `the mirror has no credentials` and `ephemeral nodes are left out`, once |
 //! | | info | every other change of state |
 //! | `zkcells::recipes` | warn | `lock names differ`, with the lock's `path` and a `warning`: see [`recipes::Lock::with_layout`]; `PID node lost` and `PID node given up`, with the `reason`; `member data overwritten`; `last good value or default kept`, with the `reason` |
 //! | `zkcells` | warn | `reports dropped`, when the subscriber is too slow; `waiting for a thread` and `view given up`, with the `reason` |

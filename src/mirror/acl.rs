@@ -73,6 +73,13 @@ pub(super) fn is_public(acl: &[Acl]) -> bool {
     acl.iter().any(|entry| entry.scheme == "world" && entry.perms.has(Perms::READ))
 }
 
+/// Whether the ACL `source` lets all readers of the ACL `copy` read. The mirror's own entries do not count.
+pub(super) fn keeps_readers(source: &[Acl], copy: &[Acl]) -> bool {
+    let kept = readers(source);
+    let is_kept = |entry: &Acl| entry.perms != Perms::READ || kept.contains(entry);
+    is_public(source) || (!is_public(copy) && copy.iter().all(is_kept))
+}
+
 /// Returns the identities that may read, with only that permission.
 fn readers(acl: &[Acl]) -> Vec<Acl> {
     if is_public(acl) {

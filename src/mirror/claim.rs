@@ -5,7 +5,7 @@
 //!
 //! - A *stop*: the source's top node is missing or was replaced. It is stored in the record, so it holds for all
 //!   mirrors.
-//! - A *denial*: the ACL of that node does not let this mirror copy it. The mirror then revokes access to a public
+//! - A *denial*: the ACL of that node does not let this mirror copy it. The mirror may then revoke access to the
 //!   copy.
 
 use std::sync::{Arc, Once};
@@ -58,6 +58,7 @@ pub(super) struct Trees {
     pub(super) to_copy: Rebase,
     pub(super) paths: MirrorPaths,
     pub(super) settings: Arc<Settings>,
+    pub(super) source_session: Session,
     target_session: Session,
 }
 
@@ -78,6 +79,7 @@ impl Trees {
             to_copy: Rebase::new(from, paths.copy.clone()),
             paths: paths.clone(),
             settings: settings.clone(),
+            source_session,
             target_session,
         })
     }

@@ -30,9 +30,10 @@
 //! A node is skipped with its subtree if the mirror may not read it, the target rejects it, or the source hides its
 //! readers' digest hashes from a mirror without `ADMIN`. An unreadable node counts as skipped even if it is ephemeral.
 //!
-//! The older copy of a skipped node stays. If that copy is public but the source no longer is, the mirror revokes read
+//! The older copy of a skipped node stays. If the source has revoked any of its readers, the mirror revokes all read
 //! access to it and its descendants. A mirror without credentials deletes it instead, or empties it if it is the top
-//! node. **A private copy keeps its readers**, because a denial could also mean that the mirror has a wrong password.
+//! node. **A private copy keeps its readers if the mirror finds it unreadable at a start or after a failure**, because that
+//! looks the same as a wrong password, which must not take the copies away from every site.
 //!
 //! # Limits
 //!
@@ -97,7 +98,7 @@
 
 // `claim` checks the target and takes its lock. Then three loops run until one fails: `compare` and `requests` put
 // paths into the `inbox`, and `round` copies them, by a `plan` that the `writer` applies. `revoke` removes read access
-// to skipped nodes that are no longer public. After a failure, all of this starts again, so nothing that was known
+// to skipped nodes that have lost readers. After a failure, all of this starts again, so nothing that was known
 // before a gap or a lost reply is trusted.
 mod acl;
 mod claim;
@@ -129,7 +130,7 @@ use self::nodes::{MirrorPaths, OPERATION};
 use self::round::Rounds;
 use self::writer::{Writer, export_skipped};
 use crate::conn::Conn;
-use crate::model::{Error, ErrorKind, IntoPath, Moment, Result, Updates};
+use crate::model::{Error, ErrorKind, IntoPath, Moment, Result, Session, Updates};
 use crate::runtime::background::{Background, sleep};
 use crate::runtime::backoff::Backoff;
 use crate::runtime::reports;
@@ -320,6 +321,8 @@ struct History {
     has_connected: bool,
     has_held_lock: bool,
     has_stood_by: bool,
+    /// The last session that could copy the source's top node.
+    admitted: Option<Session>,
     last_error: Option<ErrorKind>,
 }
 
@@ -332,7 +335,7 @@ impl History {
                 true
             }
             // After a successful start, the ACL of the source's top node may have changed. The next attempt then
-            // revokes access to a public copy, and a later one may find the node readable again.
+            // revokes access to the copy, and a later one may find the node readable again.
             NoAuth => !self.has_held_lock && !self.has_stood_by,
             // A ticket or a certificate that has worked will probably be renewed.
             AuthFailed => !self.has_connected,
@@ -376,9 +379,12 @@ impl MirrorTask {
         let claim = Claim::acquire(&trees, || self.enter(State::Standby)).await?;
         let inbox = Arc::new(Inbox::default());
         if let Some(denial) = &claim.denial {
-            skip_top_node(&trees, &claim, &inbox).await?;
+            let is_lost =
+                history.admitted.as_ref().is_some_and(|it| it.is_same(&trees.source_session));
+            skip_top_node(&trees, &claim, &inbox, is_lost).await?;
             return Err(denial.clone());
         }
+        history.admitted = Some(trees.source_session.clone());
         if claim.acls.is_anonymous() && !history.has_held_lock {
             let copy = self.paths.copy.clone();
             reports::send(Level::WARN, move || {
@@ -424,12 +430,15 @@ impl MirrorTask {
 
 /// Treats the source's top node as skipped, because the mirror may not copy it.
 ///
-/// No round can run without that node, but its copy must not stay public if the source has become private.
-async fn skip_top_node(trees: &Trees, claim: &Claim, inbox: &Inbox) -> Result<()> {
+/// No round can run without that node, but its copy must not keep readers that the source has revoked. The node
+/// `is_lost` if this session could copy it before.
+async fn skip_top_node(trees: &Trees, claim: &Claim, inbox: &Inbox, is_lost: bool) -> Result<()> {
     let mut writer = Writer::new(trees, claim, &inbox.ledger);
     // `Status::skipped` does not count descendants. It is published first, because `revoke` may write nothing.
     writer.record.skipped = 1;
     writer.commit_record().await?;
-    revoke::apply(trees, &claim.acls, &mut writer, &trees.settings.scope.roots).await?;
+    let tops = &trees.settings.scope.roots;
+    let lost = tops.iter().filter(|_| is_lost).cloned().collect();
+    revoke::apply(trees, &claim.acls, &mut writer, tops, &lost).await?;
     Ok(())
 }

@@ -1,14 +1,14 @@
-//! Takes the public copies of skipped nodes away from their readers, once the source no longer shows them to everyone.
+//! Takes the copies of skipped nodes away from their readers, once the source no longer shows them to all of those.
 //!
-//! A denial proves a revocation only for a public copy, because no credentials were needed to read its source. For a
-//! private copy, it may just mean that the mirror has a wrong password.
+//! A denial proves a revocation for a public copy, because no credentials were needed to read its source. For a private
+//! copy, it does only if the same session could read the source before. Otherwise the mirror may have a wrong password.
 
 use std::collections::BTreeSet;
 
 use futures::StreamExt as _;
 use tracing::{Level, warn};
 
-use super::acl::{CopyAcls, is_public, is_same};
+use super::acl::{CopyAcls, is_public, is_same, keeps_readers};
 use super::claim::Trees;
 use super::inbox::with_ancestors;
 use super::plan::{AclChange, Plan};
@@ -28,17 +28,20 @@ const MAX_IN_FLIGHT: usize = 1000;
 /// descendants. A mirror without credentials deletes those copies instead. The other nodes of these subtrees keep their
 /// readers, but follow a change of the mirror's identities.
 ///
+/// `lost` has those of `skipped` that this session could copy before.
+///
 /// Returns the source's paths of the copies that stay public, which must be checked again.
 pub(super) async fn apply(
     trees: &Trees,
     acls: &CopyAcls,
     writer: &mut Writer<'_>,
     skipped: &[ZkPath],
+    lost: &BTreeSet<ZkPath>,
 ) -> Result<Vec<ZkPath>> {
     let nodes = read_copies(trees, skipped).await?;
     let mut revoked = BTreeSet::new();
     for nodes in nodes.chunks(MAX_IN_FLIGHT) {
-        let checks: Vec<_> = nodes.iter().map(|node| if_revoked(trees, node)).collect();
+        let checks: Vec<_> = nodes.iter().map(|node| if_revoked(trees, node, lost)).collect();
         revoked.extend(try_join_all(checks).await?.into_iter().flatten());
     }
 
@@ -100,7 +103,7 @@ pub(super) async fn apply(
         let paths = some_of(&changed);
         let action = if acls.is_anonymous() { "removed" } else { "closed" };
         reports::send(Level::WARN, move || {
-            warn!(target: "zkcells::mirror", %copy, paths, "{action} nodes that are no longer public at the source");
+            warn!(target: "zkcells::mirror", %copy, paths, "{action} nodes that have lost readers at the source");
         });
     }
     let to_source = trees.to_copy.inverse();
@@ -122,14 +125,18 @@ async fn read_copies(trees: &Trees, roots: &[ZkPath]) -> Result<Vec<Entry>> {
     Ok(nodes)
 }
 
-/// Returns the path of `copy` if it is public, but its source is not.
-async fn if_revoked(trees: &Trees, copy: &Entry) -> Result<Option<ZkPath>> {
-    let Some(path) = trees.to_copy.inverse().apply(&copy.path).filter(|_| is_public(&copy.acl))
-    else {
+/// Returns the path of `copy` if it is public or `lost`, and its source denies some of its readers.
+async fn if_revoked(
+    trees: &Trees,
+    copy: &Entry,
+    lost: &BTreeSet<ZkPath>,
+) -> Result<Option<ZkPath>> {
+    let is_provable = |path: &ZkPath| is_public(&copy.acl) || lost.contains(path);
+    let Some(path) = trees.to_copy.inverse().apply(&copy.path).filter(is_provable) else {
         return Ok(None);
     };
     let is_revoked = match trees.source.acl(path).await {
-        Ok((acl, _)) => !is_public(&acl),
+        Ok((acl, _)) => !keeps_readers(&acl, &copy.acl),
         Err(err) if err.kind() == ErrorKind::NoAuth => true,
         Err(err) if err.kind() == ErrorKind::NoNode => false,
         Err(err) => return Err(err),

@@ -116,6 +116,8 @@ pub(super) struct Rounds<'a> {
     requests: Vec<WaitRequest>,
     /// The nodes in skipped subtrees whose copies are still public.
     public_skipped: Vec<ZkPath>,
+    /// Whether a round was complete. Since then, each node that is not skipped has been readable.
+    has_completed: bool,
     /// When the last `sync` was sent, since 1970.
     synced_at: Duration,
 }
@@ -154,6 +156,7 @@ impl<'a> Rounds<'a> {
             writer,
             requests: Vec::new(),
             public_skipped: Vec::new(),
+            has_completed: false,
             synced_at: Duration::ZERO,
         })
     }
@@ -172,6 +175,7 @@ impl<'a> Rounds<'a> {
             };
             match self.round(work).await? {
                 Outcome::Complete => {
+                    self.has_completed = true;
                     export_as_of(&self.trees.paths.copy, self.synced_at);
                     on_complete();
                     let waiting = std::mem::take(&mut self.requests);
@@ -242,12 +246,13 @@ impl<'a> Rounds<'a> {
 
         self.note_copied(&plan);
         let mut skipped = self.note_skipped(&plan);
+        let lost = skipped.iter().filter(|_| self.has_completed).cloned().collect();
         let has_comparison_ended = work.newest.is_some();
         if has_comparison_ended {
             // A comparison does not look into skipped subtrees.
             skipped.extend(self.public_skipped.drain(..).filter(|path| inbox.is_skipped(path)));
         }
-        let public = revoke::apply(trees, &claim.acls, &mut self.writer, &skipped).await?;
+        let public = revoke::apply(trees, &claim.acls, &mut self.writer, &skipped, &lost).await?;
         self.public_skipped.extend(public);
         Ok(outcome)
     }

@@ -60,6 +60,31 @@ async fn a_public_copy_is_withdrawn_with_its_descendants_until_the_source_opens_
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_private_copy_is_withdrawn_if_a_running_mirror_is_locked_out() {
+    let hidden_hashes = vec![user("bob", Perms::ALL), user("mirror", Perms::READ)];
+    for acl in [denied(), hidden_hashes] {
+        for (path, left) in [(SOURCE, 0), ("/config/a", 1)] {
+            for has_event in [true, false] {
+                let sites = sites();
+                sites.set_acl(path, private("alice"));
+                let _mirror = sites.mirror().await;
+                assert_eq!(readable(&sites), COPIES);
+                if has_event {
+                    now(sites.source_conn().set(path, "new", Version::Any).start()).unwrap();
+                }
+                sites.set_acl(path, acl.clone());
+                sleep(COMPARISON).await;
+                assert_eq!(readable(&sites), COPIES[..left], "{path} {acl:?} {has_event}");
+
+                sites.set_acl(path, private("alice"));
+                sleep(2 * COMPARISON).await;
+                assert_eq!(readable(&sites), COPIES, "{path} {acl:?} {has_event}");
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_top_node_that_was_revoked_without_a_mirror_is_closed_at_the_next_start() {
     let sites = sites();
     drop(sites.mirror().await);
