@@ -200,11 +200,14 @@ impl Cells {
         settings.build_with(self.0.embedded.clone())
     }
 
-    /// Returns this configuration without the credentials and client certificates in its file, also after a reload.
+    /// Returns this configuration without any credentials or client certificates, also after a reload.
     #[doc(hidden)] // For the options of `zk`. It needs the private sources.
-    pub fn without_cell_credentials(&self) -> Result<Cells> {
+    pub fn without_credentials(&self) -> Result<Cells> {
         let mut settings = self.settings();
         settings.uses_cell_credentials = false;
+        settings.options.auth.clear();
+        settings.options.tls =
+            settings.options.tls.map(|tls| Tls { cert: None, key: None, password: None, ..tls });
         settings.build_with(self.0.embedded.clone())
     }
 

@@ -341,7 +341,7 @@ fn credentials_that_are_left_out_need_not_be_readable() {
     let cells = builder.environment(Environment::fake("nyc-1", &[])).build().unwrap();
     assert_eq!(cells.cell(&cell("nyc")).unwrap_err().kind(), ErrorKind::Config);
 
-    let without = cells.without_cell_credentials().unwrap();
+    let without = cells.without_credentials().unwrap();
     assert!(without.cell(&cell("nyc")).unwrap().auth.is_empty());
     // Without its TLS settings, this cell would be dialled in plain text.
     assert_eq!(without.cell(&cell("sjc")).unwrap_err().kind(), ErrorKind::Config);

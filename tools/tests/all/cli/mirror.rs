@@ -186,6 +186,8 @@ async fn wrong_arguments_are_explained_and_create_nothing() {
         ("/zk/global/config /zk/x*/config", 1, "matches no cell"),
         ("/zk/local/other /zk/n*/config", 1, "matches no cell"),
         ("/zk/global/typo /zk/*/config", 1, "does not exist"),
+        ("/zk/global/typo /zk/*/config --exclude a", 1, "does not exist"),
+        ("/zk/global/config /zk/*/config --exclude typo", 2, "--exclude typo matches nothing"),
     ] {
         let mut follower = sites.follow(&format!("{words} --insecure"));
         assert_eq!(follower.exit_code().await, Some(code), "{words}: {}", follower.log());
@@ -210,15 +212,17 @@ async fn a_replaced_source_is_copied_after_the_command_in_the_log() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_credentials_of_a_cell_neither_count_nor_enter_the_copy() {
+async fn the_credentials_of_a_cell_or_of_both_sides_neither_count_nor_enter_the_copy() {
     let sites = Sites::start().await;
     std::fs::write(sites.zk.dir.join("app"), "app:secret").unwrap();
     let mut nyc = sites.nyc.cell();
     nyc["auth"] = json!([{"scheme": "digest", "file": "app"}]);
     sites.configure(json!({"nyc": nyc}));
-    let mut refused = sites.follow("/zk/global/config /zk/nyc/config");
-    assert_eq!(refused.exit_code().await, Some(2));
-    assert!(refused.log().contains("--insecure"), "{}", refused.log());
+    for flags in ["", " --auth digest:app"] {
+        let mut refused = sites.follow(&format!("/zk/global/config /zk/nyc/config{flags}"));
+        assert_eq!(refused.exit_code().await, Some(2));
+        assert!(refused.log().contains("--insecure"), "{}", refused.log());
+    }
 
     let follower = sites.follow(PROTECTED);
     follower.logs("following copy=").await;
@@ -226,6 +230,19 @@ async fn the_credentials_of_a_cell_neither_count_nor_enter_the_copy() {
         let (acl, _) = sites.nyc.conn.acl(path).await.unwrap();
         assert_eq!(Vec::from_iter(acl.iter().map(|it| &*it.id)), ["anyone", "mirror:x"], "{path}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mirror_restarts_although_its_excluded_node_is_gone() {
+    let sites = Sites::start().await;
+    sites.global.conn.create("/config/locks", "", Mode::Persistent).await.unwrap();
+    let words = format!("{PROTECTED} --exclude locks");
+    let mut first = sites.follow(&words);
+    first.logs("following copy=").await;
+    signal(first.child.id(), "-TERM");
+    first.exit_code().await;
+    sites.global.conn.delete("/config/locks", Version::Any).await.unwrap();
+    sites.follow(&words).logs("following copy=").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,17 +7,24 @@
 //! copy has a `state` node, which an operator deletes to let a stopped mirror resume.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::future::ready;
 #[cfg(feature = "servers")]
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use tracing::{Level, info, warn};
 use zkcells::internal::{MIRROR_SUFFIX, default_dialer, telemetry};
 use zkcells::mirror::{Mirror, MirrorOptions, State};
 use zkcells::wildcard::Pattern;
-use zkcells::{CellName, Cells, Conn, Error, ErrorKind, MetaConn, ScopedConn, ZkPath};
+use zkcells::{
+    CellName, Cells, Conn, ConnExt as _, Error, ErrorKind, MetaConn, ScopedConn, ZkPath,
+};
+use zkcells_data::sources::Subtree;
 
+use crate::change::excludes::require_matches;
 use crate::connect;
 use crate::context::Context;
 use crate::exit::Stop;
@@ -108,9 +115,8 @@ impl FollowArgs {
             None => None,
         };
         let security = sides.target();
-        // The mirror does not use a cell's configured credentials. Applications have those too, and so could write the
-        // copy.
-        let target_cells = context.cells.without_cell_credentials()?;
+        // Applications have the credentials of a cell or of the environment too, and so could write the copy.
+        let target_cells = context.cells.without_credentials()?;
         let source = MirrorSide::open(context, &context.cells, from, &sides.source())?;
         let copies = MirrorSide::open(context, &target_cells, to, &security)?;
         let top = target::literal(address::path(from))?;
@@ -135,6 +141,21 @@ impl FollowArgs {
         }
         if !address::is_address(to) {
             log_unused_credentials(&context.cells, &target_cells, &targets.paths()?);
+        }
+        let copy_paths = targets.paths()?;
+        while let Err(stop) =
+            check_first_excludes(&*source.conn, &top, &*copies.conn, &copy_paths, excluded).await
+        {
+            match stop {
+                Stop::Failed(err) if err.is_unavailable() => {
+                    let why = err.to_string();
+                    telemetry::send(Level::WARN, move || {
+                        warn!(target: LOG_TARGET, why, "waiting for the source, to check --exclude");
+                    });
+                    tokio::time::sleep(context.timeout).await;
+                }
+                stop => return Err(stop),
+            }
         }
         let mut mirrors = Mirrors {
             source: source.conn,
@@ -163,6 +184,30 @@ impl FollowArgs {
         }
         Ok(options)
     }
+}
+
+/// Fails if one of `excludes` matches nothing below `top`, because the subtree that was meant would reach every site.
+///
+/// A copy with a state has passed this check, and accepts no other excludes. Their nodes may vanish after that.
+async fn check_first_excludes(
+    source: &dyn Conn,
+    top: &ZkPath,
+    target: &dyn Conn,
+    copies: &BTreeSet<ZkPath>,
+    excludes: &[String],
+) -> Result<(), Stop> {
+    if excludes.is_empty() {
+        return Ok(());
+    }
+    let state = |copy: &ZkPath| target.exists(format!("{copy}{MIRROR_SUFFIX}/state")).start();
+    let states: FuturesUnordered<_> = copies.iter().map(state).collect();
+    // The mirror itself refuses a source that is missing.
+    if states.any(|state| ready(matches!(state, Ok(Some(_))))).await
+        || source.exists(top).await?.is_none()
+    {
+        return Ok(());
+    }
+    require_matches(&Subtree::at(source, top)?, std::slice::from_ref(top), excludes).await
 }
 
 /// Names the `copies` whose cells have `configured` credentials that are not `used`, which explains a later denial.
@@ -222,7 +267,7 @@ async fn serve_metrics(
     let bound = listener.local_addr().map_err(failed)?;
     telemetry::send(Level::INFO, move || info!(target: LOG_TARGET, "metrics on {bound}"));
     let render = zkcells_server::record_metrics()?;
-    let page = axum::routing::get(move || std::future::ready(render()));
+    let page = axum::routing::get(move || ready(render()));
     let routes: axum::Router = axum::Router::new().route("/metrics", page);
     let mut server = tokio::task::JoinSet::new();
     server.spawn(axum::serve(listener, routes).into_future());
