@@ -5,6 +5,7 @@ use std::io::Write as _;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -14,6 +15,7 @@ use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::pki_types::UnixTime;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::rustls::server::{NoClientAuth, NoServerSessionStorage};
 use tokio_rustls::rustls::sign::SingleCertAndKey;
@@ -50,6 +52,26 @@ pub struct Encrypted {
     service: Service,
     /// How many bytes of the current frame are not written yet.
     rest_of_frame: usize,
+    tls: Arc<ListenerTls>,
+    /// The number of reloads when the client's certificate was last checked.
+    checked_at: u64,
+    accepted: UnixTime,
+}
+
+impl Encrypted {
+    /// Fails if a reload has removed the client's CA. A certificate that has expired since the handshake still passes.
+    fn check_trust(&mut self) -> io::Result<()> {
+        let reloads = self.tls.reloads.load(Ordering::Acquire);
+        if reloads != self.checked_at
+            && let Some([cert, chain @ ..]) = self.stream.get_ref().1.peer_certificates()
+        {
+            let verifier = self.tls.loaded.lock().verifier.clone();
+            let verified = verifier.verify_client_cert(cert, chain, self.accepted);
+            verified.map_err(|err| io::Error::new(io::ErrorKind::ConnectionAborted, err))?;
+        }
+        self.checked_at = reloads;
+        Ok(())
+    }
 }
 
 /// Returns the connection below `encrypted`.
@@ -63,6 +85,7 @@ impl AsyncRead for Encrypted {
         cx: &mut Context<'_>,
         to: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        self.check_trust()?;
         Pin::new(&mut self.stream).poll_read(cx, to)
     }
 }
@@ -73,6 +96,7 @@ impl AsyncWrite for Encrypted {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.check_trust()?;
         if self.service != Service::ZooKeeper {
             return Pin::new(&mut self.stream).poll_write(cx, bytes);
         }
@@ -110,6 +134,8 @@ impl AsyncWrite for Encrypted {
 pub struct ListenerTls {
     settings: Tls,
     loaded: Mutex<LoadedTls>,
+    /// How often `loaded` was replaced.
+    reloads: AtomicU64,
     log: Arc<ClientLog>,
 }
 
@@ -117,6 +143,8 @@ pub struct ListenerTls {
 struct LoadedTls {
     /// Demands a client certificate if there is a CA for them.
     clients: TlsAcceptor,
+    /// The check of `clients`.
+    verifier: Arc<dyn ClientCertVerifier>,
     monitoring: TlsAcceptor,
     /// When the gateway's certificate expires, in seconds since 1970.
     expiry: u64,
@@ -127,7 +155,7 @@ impl ListenerTls {
     /// Reads the files. It blocks.
     pub fn load(settings: &Tls, log: Arc<ClientLog>) -> Result<Self, Error> {
         let loaded = Mutex::new(load(settings).map_err(config_error)?);
-        Ok(ListenerTls { settings: settings.clone(), loaded, log })
+        Ok(ListenerTls { settings: settings.clone(), loaded, reloads: AtomicU64::new(0), log })
     }
 
     /// Reads the files again. After an error, the old certificates stay in use. It blocks.
@@ -135,6 +163,7 @@ impl ListenerTls {
         let loaded = load(&self.settings)
             .map_err(|why| config_error(format!("{why}; the old certificates stay in use")))?;
         *self.loaded.lock() = loaded;
+        self.reloads.fetch_add(1, Ordering::Release);
         telemetry::send(
             Level::INFO,
             || info!(target: "zkcells::gateway", "reloaded the TLS certificates"),
@@ -171,12 +200,7 @@ impl ListenerTls {
         client: SocketAddr,
         service: Service,
     ) -> ClientStream {
-        let acceptor = match service {
-            Service::ZooKeeper | Service::Http => self.loaded.lock().clients.clone(),
-            Service::Monitoring => self.loaded.lock().monitoring.clone(),
-        };
-        let handshake =
-            timeout(HANDSHAKE_TIMEOUT, self.clone().handshake(acceptor, stream, service));
+        let handshake = timeout(HANDSHAKE_TIMEOUT, self.clone().handshake(stream, service));
         ClientStream::Handshaking(Box::pin(async move {
             let late = || Err(format!("it did not finish within {HANDSHAKE_TIMEOUT:?}"));
             let outcome = handshake.await.unwrap_or_else(|_| late());
@@ -190,7 +214,6 @@ impl ListenerTls {
     /// Returns `None` if the client left without a byte, as health checks of load balancers do.
     async fn handshake(
         self: Arc<Self>,
-        acceptor: TlsAcceptor,
         stream: TcpStream,
         service: Service,
     ) -> Result<Option<Encrypted>, String> {
@@ -198,10 +221,26 @@ impl ListenerTls {
         if stream.peek(&mut first).await.unwrap_or_default() == 0 {
             return Ok(None);
         }
+        // In this order, a reload during the handshake causes another check.
+        let checked_at = self.reloads.load(Ordering::Acquire);
+        let acceptor = match service {
+            Service::ZooKeeper | Service::Http => self.loaded.lock().clients.clone(),
+            Service::Monitoring => self.loaded.lock().monitoring.clone(),
+        };
         // rustls would wait for a fifth byte after a four-letter command.
         let (why, reply, mut stream) = if first == [HANDSHAKE_RECORD] {
             match acceptor.accept(stream).into_fallible().await {
-                Ok(stream) => return Ok(Some(Encrypted { stream, service, rest_of_frame: 0 })),
+                Ok(stream) => {
+                    let accepted = UnixTime::now();
+                    return Ok(Some(Encrypted {
+                        stream,
+                        service,
+                        rest_of_frame: 0,
+                        tls: self,
+                        checked_at,
+                        accepted,
+                    }));
+                }
                 Err((err, stream)) => (self.explain(&err), &[][..], stream),
             }
         } else {
@@ -273,14 +312,14 @@ fn load(settings: &Tls) -> Result<LoadedTls, String> {
         Ok::<_, String>(TlsAcceptor::from(Arc::new(config)))
     };
     let monitoring = acceptor(Arc::new(NoClientAuth))?;
-    let clients = match &settings.ca {
-        None => monitoring.clone(),
+    let verifier: Arc<dyn ClientCertVerifier> = match &settings.ca {
+        None => Arc::new(NoClientAuth),
         Some(ca) => {
             let setting = "--client-ca-password-file";
             let password = settings.ca_password.as_ref().map(|it| it as _);
             let unlock = Unlock { password, setting };
-            acceptor(tls::read_trust_store(ca, unlock, &provider)?)?
+            tls::read_trust_store(ca, unlock, &provider)?
         }
     };
-    Ok(LoadedTls { clients, monitoring, expiry, stamps })
+    Ok(LoadedTls { clients: acceptor(verifier.clone())?, verifier, monitoring, expiry, stamps })
 }

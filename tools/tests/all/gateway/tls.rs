@@ -11,8 +11,8 @@ use tokio::process::Command;
 use tokio::task::block_in_place;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
 use zkcells::{
     CellName, Cells, ConnExt as _, ErrorKind, MetaConn, Mode, SessionOptions, Tls, ZkConn,
@@ -49,13 +49,29 @@ async fn connect(pki: &Pki, address: SocketAddr) -> std::io::Result<TlsStream<Tc
 }
 
 async fn encrypt(pki: &Pki, stream: TcpStream) -> std::io::Result<TlsStream<TcpStream>> {
+    encrypt_as(pki, stream, None).await
+}
+
+async fn encrypt_as(
+    pki: &Pki,
+    stream: TcpStream,
+    client: Option<&str>,
+) -> std::io::Result<TlsStream<TcpStream>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(pki.file("site.pem")).unwrap()).unwrap();
     #[expect(deprecated, reason = "the client uses this provider, too")]
     let provider = Arc::new(crypto::ring::default_provider());
     let config =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let config = config.unwrap().with_root_certificates(roots).with_no_client_auth();
+    let config = config.unwrap().with_root_certificates(roots);
+    let config = match client {
+        None => config.with_no_client_auth(),
+        Some(name) => {
+            let cert = CertificateDer::from_pem_file(pki.file(&format!("{name}.pem"))).unwrap();
+            let key = PrivateKeyDer::from_pem_file(pki.file(&format!("{name}.key"))).unwrap();
+            config.with_client_auth_cert(vec![cert], key).unwrap()
+        }
+    };
     let address = stream.peer_addr()?;
     TlsConnector::from(Arc::new(config)).connect(address.ip().into(), stream).await
 }
@@ -234,8 +250,6 @@ async fn certificates_are_reloaded_and_unusable_ones_are_not() {
     );
     let tls = pki.tls("data/tls").with_ca(pki.file("data/ca.pem"));
     let (gateway, [port, _]) = start(in_memory(), tls).await;
-    let options = SessionOptions::default().with_tls(pki.tls("client"));
-    let before = ZkConn::connect(&port, options).await.unwrap();
     let renewed = |name| pki.tls(name).with_ca(pki.file("next.pem")).with_server_name("localhost");
     assert!(refusal(&port, renewed("newcomer")).await.is_some());
     pki.run("ln -sfn 2 data");
@@ -251,8 +265,34 @@ async fn certificates_are_reloaded_and_unusable_ones_are_not() {
     pki.run("ln -sfn 1 data");
     gateway.reload().unwrap();
     assert_eq!(refusal(&port, pki.tls("client")).await, None);
-    before.exists("/").await.unwrap();
-    assert_eq!(before.session("/").await.unwrap().generation(), 1);
+}
+
+#[tokio::test]
+async fn an_open_connection_ends_only_if_its_ca_is_removed() {
+    let pki = Pki::new();
+    pki.run("root next Next; cp site.pem ca.pem");
+    let tls = pki.tls("server").with_ca(pki.file("ca.pem"));
+    let (gateway, ports) = start(in_memory(), tls).await;
+    let mut streams = Vec::new();
+    for port in ports.iter().cycle().take(4) {
+        let stream = TcpStream::connect(port).await.unwrap();
+        let mut stream = encrypt_as(&pki, stream, Some("client")).await.unwrap();
+        // A request for a new session of ten minutes.
+        let connect = [44, 0, 0, 0, 600_000, 0, 0, 16, 0, 0, 0, 0].map(i32::to_be_bytes).concat();
+        stream.write_all(&connect).await.unwrap();
+        let mut reply = vec![0; stream.read_u32().await.unwrap() as usize];
+        stream.read_exact(&mut reply).await.unwrap();
+        streams.push(stream);
+    }
+    for (files, is_trusted) in [("next.pem site.pem", true), ("next.pem", false)] {
+        pki.run(&format!("cat {files} > new.pem; mv new.pem ca.pem"));
+        gateway.reload().unwrap();
+        for mut stream in streams.drain(..2) {
+            let ping = [8, -2, 11].map(i32::to_be_bytes).concat();
+            let reply = async { stream.write_all(&ping).await.and(stream.read_u32().await) };
+            assert_eq!(soon("a reply or the end", reply).await.is_ok(), is_trusted, "{files}");
+        }
+    }
 }
 
 #[tokio::test]
