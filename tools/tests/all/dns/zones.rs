@@ -357,8 +357,12 @@ struct Pipe {
 impl Pipe {
     /// Serves the names below `root` on the servers of `nyc`.
     fn to(domain: &str, root: &str) -> Pipe {
+        Pipe::start(&["--server", &nyc(), "pdns", "--zone", &format!("{domain}={root}")])
+    }
+
+    fn start(arguments: &[&str]) -> Pipe {
         let mut process = Command::new(env!("CARGO_BIN_EXE_zk"))
-            .args(["--server", &nyc(), "pdns", "--zone", &format!("{domain}={root}")])
+            .args(arguments)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .kill_on_drop(true)
@@ -417,6 +421,34 @@ async fn powerdns_gets_its_answers_through_a_pipe() {
     assert_eq!(pipe.ask("PING").await, ["END"]);
     drop(pipe.input.take());
     assert!(soon("its end", pipe.process.wait()).await.unwrap().success());
+}
+
+#[tokio::test]
+async fn the_names_of_a_pipe_follow_the_configuration() {
+    let dir = tempfile::TempDir::new().unwrap();
+    let server = zkcells_test_server::Server::memory().bind("127.0.0.1:0").await.unwrap();
+    let service = Service::from([ServiceEntry::host("h1")]);
+    for path in ["/zk/nyc/ns/old", "/zk/sjc/ns/new"] {
+        naming::write(&server.ensemble().connect(), path, &service, Version::Any).await.unwrap();
+    }
+    let file = dir.path().join("cells");
+    let configure = |cell: &str| {
+        let config = serde_json::json!({ cell: server.connect_string() });
+        std::fs::write(dir.path().join("next"), config.to_string()).unwrap();
+        std::fs::rename(dir.path().join("next"), &file).unwrap();
+    };
+    configure("nyc");
+    let mut pipe =
+        Pipe::start(&["--config", file.to_str().unwrap(), "pdns", "--zone", "all=/zk/*/ns"]);
+    pipe.ask("HELO\t2").await;
+    assert_eq!(pipe.all("old.all").await.len(), 2);
+    configure("sjc");
+    soon("the reload", async {
+        while pipe.all("old.all").await.len() > 1 || pipe.all("new.all").await.len() < 2 {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
 }
 
 /// The nodes and queries of the tests of Vitess's `zkns2pdns`.

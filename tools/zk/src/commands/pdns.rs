@@ -4,9 +4,12 @@
 
 use std::io;
 use std::io::{BufRead, Read as _, Write as _};
+use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use zkcells::{Error, MetaConn};
 use zkcells_server::dns::{Answer, Kind, RecordData, Zone, ZoneOptions};
 
 use crate::context::Context;
@@ -18,6 +21,9 @@ const MAX_LINE: u64 = 4096;
 
 /// How long the first query waits for the zones. PowerDNS waits 2 s for a reply by default.
 const MAX_START: Duration = Duration::from_secs(1);
+
+/// How often the configuration is checked for changes.
+const RELOAD_PERIOD: Duration = Duration::from_secs(1);
 
 /// The refresh, retry and expire times of an SOA record, in seconds.
 const SOA_TIMERS: &str = "1800 600 3600";
@@ -42,15 +48,38 @@ pub(crate) struct PdnsArgs {
 }
 
 pub(super) async fn run(context: &mut Context, args: PdnsArgs) -> Result<(), Stop> {
+    let tree = reloading_tree(context)?;
+    let conn = match &tree {
+        Some(tree) => context.close_at_end("--zone", Arc::new(tree.clone())),
+        None => context.conn.clone(),
+    };
     let zones = args.zone.iter().map(|(domain, root)| {
-        Zone::new(context.conn.clone(), &context.cells, domain, root, ZoneOptions::default())
+        Zone::new(conn.clone(), &context.cells, domain, root, ZoneOptions::default())
     });
     let zones: Vec<Zone> = zones.collect::<Result<_, _>>()?;
     // After the timeout, queries fail for the cells that have not been read yet.
     let _ = tokio::time::timeout(MAX_START, join_all(zones.iter().map(Zone::ready))).await;
-    let serving = tokio::task::spawn_blocking(move || serve_stdin(&zones));
-    let ended = serving.await.unwrap_or_else(|err| Err(io::Error::other(err)));
-    ended.map_err(Stop::Output)
+    let served = zones.clone();
+    let mut serving = tokio::task::spawn_blocking(move || serve_stdin(&served));
+    loop {
+        if let Ok(ended) = tokio::time::timeout(RELOAD_PERIOD, &mut serving).await {
+            return ended.unwrap_or_else(|err| Err(io::Error::other(err))).map_err(Stop::Output);
+        }
+        if let Some(cells) = tree.as_ref().map(MetaConn::cells) {
+            zones.iter().try_for_each(|zone| zone.set_cells(&cells))?;
+        }
+    }
+}
+
+/// Returns a tree that follows the configuration, if that is a regular file. A second read of a pipe would block.
+fn reloading_tree(context: &Context) -> Result<Option<MetaConn>, Error> {
+    let has_cells = !context.is_single_ensemble && context.offline.is_none();
+    if !has_cells || !context.cells.file().is_some_and(Path::is_file) {
+        return Ok(None);
+    }
+    let tree = MetaConn::new(context.cells.clone());
+    tree.reload_when_changed(RELOAD_PERIOD)?;
+    Ok(Some(tree))
 }
 
 /// Replies to each line until the end of the input.
