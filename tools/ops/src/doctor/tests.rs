@@ -191,6 +191,10 @@ async fn the_first_node_that_differs_is_named() {
     }
     let expected = Comparison::Differs("/b".parse().unwrap(), "has other data");
     assert_eq!(compared(&trees[0], &trees[1]).await, expected);
+
+    trees[0].set_acl("/a", zkcells::Acl::open(), zkcells::Version::Any).await.unwrap();
+    let expected = Comparison::Differs("/a".parse().unwrap(), "has another version of its ACL");
+    assert_eq!(compared(&trees[0], &trees[1]).await, expected);
 }
 
 #[tokio::test(start_paused = true)]

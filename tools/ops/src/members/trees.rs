@@ -25,6 +25,7 @@ const UNSYNCED_READS: usize = 2;
 /// What is compared of a node. The counters of its children are not: members may differ there without harm.
 #[derive(PartialEq)]
 struct Content {
+    aversion: i32,
     data: Bytes,
     czxid: i64,
     ephemeral_owner: i64,
@@ -34,8 +35,8 @@ struct Content {
 
 impl Content {
     fn new(data: Bytes, stat: &Stat) -> Self {
-        let Stat { czxid, ephemeral_owner, mzxid, version, .. } = *stat;
-        Content { data, czxid, ephemeral_owner, mzxid, version }
+        let Stat { aversion, czxid, ephemeral_owner, mzxid, version, .. } = *stat;
+        Content { aversion, data, czxid, ephemeral_owner, mzxid, version }
     }
 
     /// Whether both come from the same `create`. No later write changes these fields.
@@ -45,7 +46,15 @@ impl Content {
 
     /// Whether this is a version of the same node that was written after `before`, and before `after`.
     fn is_between(&self, before: &Content, after: &Content) -> bool {
-        self.is_same_node(after) && before.mzxid < self.mzxid && self.mzxid < after.mzxid
+        let has_data_between = before.mzxid < self.mzxid && self.mzxid < after.mzxid;
+        self.is_same_node(after)
+            && (before.aversion..=after.aversion).contains(&self.aversion)
+            && (has_data_between || self.has_same_write(before) || self.has_same_write(after))
+    }
+
+    /// Whether both have the result of the same write of data.
+    fn has_same_write(&self, other: &Content) -> bool {
+        (self.mzxid, self.version, &self.data) == (other.mzxid, other.version, &other.data)
     }
 }
 
@@ -219,6 +228,7 @@ async fn compare_node(
             // A write replaces the data and the version, so no older difference is left.
             Some(it) if it.is_between(before, after) => return Ok(Comparison::Equal),
             Some(it) if it.data != after.data => "has other data",
+            Some(it) if it.aversion != after.aversion => "has another version of its ACL",
             Some(_) => "has another version or owner",
         };
         differences += 1;
