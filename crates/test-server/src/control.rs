@@ -78,7 +78,9 @@ fn bad_request(why: impl ToString) -> (StatusCode, String) {
 impl SessionQuery {
     fn session(&self) -> Result<Option<i64>, (StatusCode, String)> {
         let parse = |text: &String| {
-            zkcells_wire::parse_id(text).ok_or_else(|| bad_request("expected session=0x1234"))
+            // The packages for Java and Node send only the digits.
+            let id = zkcells_wire::parse_id(text).or(zkcells_wire::parse_id(&format!("0x{text}")));
+            id.ok_or_else(|| bad_request("expected session=0x1234"))
         };
         self.session.as_ref().map(parse).transpose()
     }

@@ -60,6 +60,9 @@ async fn tests_reset_the_tree_and_end_sessions_by_http() {
     assert_eq!(conn.exists("/a").await.unwrap(), None);
     let session = conn.session("/").await.unwrap();
     conn.create("/mine", "", Mode::Ephemeral).await.unwrap();
+    let dropped = post(control, &format!("/drop?session={:016x}", session.id())).await;
+    assert!(dropped.ends_with("1 connections closed\n"), "{dropped}");
+    conn.exists("/mine").await.unwrap();
     let ended = post(control, &format!("/expire?session={:#x}", session.id())).await;
     assert!(ended.ends_with("1 sessions ended\n"), "{ended}");
     assert_eq!(conn.exists("/mine").await.unwrap(), None);
