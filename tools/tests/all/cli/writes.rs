@@ -135,8 +135,7 @@ fn a_stopped_rm_reports_its_deletes_and_a_second_one_deletes_the_rest() {
         assert_eq!(zk.run(&["multi", "tree"]).0, Some(0));
         let rm = zk.zk(&["rm", "-ry", "--no-undo", "--timeout=5s", &format!("/{root}/a/top")]);
         let by = (round % 4 != 0).then_some("-INT");
-        // The nodes are listed once more, to count them.
-        let (code, errors) = stop_after(rm, &address, size + random.usize(size / 2..2 * size), by);
+        let (code, errors) = stop_after(rm, &address, random.usize(size / 2..2 * size), by);
         assert_eq!(code, Some(if by.is_some() { 130 } else { 1 }), "{errors}");
         // If it stops while it lists the nodes, it has nothing to report.
         let count = errors.split_once(" or more").and_then(|(start, _)| start.rsplit(' ').nth(1));
