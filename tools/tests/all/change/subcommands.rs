@@ -1180,16 +1180,62 @@ async fn a_name_in_braces_is_handled_or_reported_by_each_subcommand() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_name_beside_a_wildcard_is_reported_if_it_has_no_match() {
+async fn a_name_beside_a_wildcard_must_have_a_match() {
     Fleet::start().await.assert_all(&[
-        ("zk ls '/zk/*/app/{dir,typo}'", 0, "nothing matches for typo"),
-        ("zk touch '/zk/{a,b}/lim*' -y", 0, "nothing matches for b"),
-        ("zk set '/zk/*/app/{dir,typo}' x -y", 0, "/app/typo: the node is missing in a, b"),
+        ("zk ls '/zk/*/app/{dir,typo}'", 1, "nothing matches for typo"),
+        ("zk ls -f '/zk/*/app/{dir,typo}'; zk ls '/zk/*/{app,limited}' '/zk/{local,b}/a*'", 0, ""),
+        ("zk backup '/zk/*/{app,typo}' -o new.zst", 1, "no backup was written"),
+        ("zk backup '/zk/a/{app,typo}/*' -o new.zst", 1, "nothing matches for typo"),
+        // The cell that is down may have it.
+        (
+            "ZK_TIMEOUT=10s zk --config dead.json backup '/zk/*/{app,limited}' -o new.zst",
+            3,
+            "partial",
+        ),
+        ("zk diff '/zk/*/app/{dir,typo}'", 3, "nothing matches for typo"),
+        ("zk touch '/zk/{a,b}/lim*' -y", 1, "nothing matches for b"),
+        ("zk set '/zk/*/app/{dir,typo}' x -y", 1, "nothing matches for typo"),
+        ("zk patch '/zk/*/app/{config,typo}' pool=2 -y", 1, "nothing matches for typo"),
+        ("zk acl add -r ip:10.0.0.3:r '/zk/*/app/{dir,typo}' -y", 1, "nothing matches for typo"),
+        ("zk rm -r '/zk/*/app/{dir,typo}' -y", 1, "nothing matches for typo"),
+        ("zk diff before.zst /zk/a/app; zk set '/zk/*/{app,limited}' x -y", 0, "missing in b"),
         ("zk set -c '/zk/*/app/{d*,new}' x -y", 2, "cannot mix"),
         ("zk quota remove '/zk/a/{app,limited}' -y", 1, "/zk/a/app"),
         ("zk diff '/zk/{a,b}/app/{dir,typo}'", 3, "/zk/b/app/typo"),
         ("timeout 60 zk sync --follow --insecure /zk/a/app '/zk/{b,typo}/copy'", 2, "typo is"),
     ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recursive_copy_to_a_single_file_drops_no_acl() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk acl set ip:127.0.0.1:cdrwa /zk/a/app/config");
+    fleet.assert_all(&[
+        ("zk cp -r /zk/a/app/config copy", 1, "--no-acl"),
+        ("zk cp -r /zk/a/app/config copy --dry-run", 1, "--no-acl"),
+        ("test ! -e copy; zk cp -r /zk/a/app/config copy --no-acl; test -f copy", 0, ""),
+        ("zk cp -r /zk/b/app/config open; test -f open", 0, ""),
+        ("mkdir dir; zk cp -r /zk/a/app/config dir; test -f dir/zknode.acls", 0, ""),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unreadable_node_is_listed_and_reported_once() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk touch /zk/a/app/z; zk acl set ip:10.0.0.3:cdrwa /zk/a/app/dir /zk/a/app/z -y --no-admin");
+    for (script, code) in [("ls -lR /zk/a/app", 3), ("acl add -r ip:10.0.0.4:r /zk/a/app -y", 1)] {
+        let (found, stdout, stderr) = fleet.sh(&format!("zk {script}"));
+        assert_eq!((found, stderr.matches("/zk/a/app/dir").count()), (Some(code), 1), "{stderr}");
+        assert_eq!(stdout.contains("/zk/a/app/dir"), code == 3, "{stdout}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_inconsistent_backup_is_never_simply_equal() {
+    let fleet = Fleet::start().await;
+    fleet.ok("zk backup /zk/a/app --format jsonl -o whole; zk diff whole /zk/a/app");
+    fleet.ok(r#"sed '1s/{/{"inconsistent":"busy",/' whole > mixed"#);
+    fleet.assert_all(&[("zk diff mixed /zk/a/app", 3, "A is inconsistent")]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

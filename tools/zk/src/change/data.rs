@@ -4,10 +4,11 @@
 //! on the version that was read. A *blind* write is not, and cannot be undone. It is used for nodes that are
 //! unreadable, or that other clients keep changing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
 use zkcells::tree::Entry;
+use zkcells::wildcard::Pattern;
 use zkcells::{Acl, CreateOptions, Error, ErrorKind, MultiOp, Version, ZkPath, null};
 use zkcells_change::plans::below_cell;
 use zkcells_change::rollout::Edit;
@@ -16,6 +17,7 @@ use super::targets::{Matches, cell_of};
 use super::{Found, JsonArgs, Parents, Planner};
 use crate::context::Context;
 use crate::exit::Stop;
+use crate::input::target::unmatched_names;
 use crate::term::describe::counted;
 use crate::term::names::display_name;
 use crate::term::output::print_message;
@@ -36,7 +38,7 @@ pub(crate) async fn update(
     json: JsonArgs,
     compute: Compute<'_>,
 ) -> Result<bool, Stop> {
-    let named = matches.named.clone();
+    let (named, pattern) = (matches.named.clone(), matches.pattern.clone());
     let paths = planner.paths_of(matches);
     // After a conflict with another writer, the nodes are read again and `compute` sees their new data.
     while planner.needs_attempt() {
@@ -56,6 +58,7 @@ pub(crate) async fn update(
         };
         planner.add_nodes(&paths, Parents::Irrelevant, &mut edit_of).await;
         report_missing(&planner, &missing, paths.len())?;
+        require_names(&mut planner, pattern.as_ref(), &paths, &missing);
         planner.execute(context).await?;
     }
     Ok(planner.applied().is_some())
@@ -83,6 +86,22 @@ fn report_missing(planner: &Planner<'_>, missing: &[ZkPath], total: usize) -> Re
         ));
     }
     Ok(())
+}
+
+/// Fails the change if all `paths` with one of the names of `pattern` are `missing`.
+fn require_names(
+    planner: &mut Planner<'_>,
+    pattern: Option<&Pattern>,
+    paths: &[ZkPath],
+    missing: &[ZkPath],
+) {
+    // A part that has failed may have the name.
+    let Some(pattern) = pattern.filter(|_| !planner.has_failures()) else { return };
+    let missing: HashSet<_> = missing.iter().collect();
+    let found: Vec<_> = paths.iter().filter(|path| !missing.contains(path)).cloned().collect();
+    for (_, err) in unmatched_names(pattern, &found, std::iter::empty()) {
+        planner.fail(err);
+    }
 }
 
 /// The data that a node is to have, whatever it has now.
@@ -182,6 +201,8 @@ pub(crate) struct Puts<'a> {
     planned: usize,
     /// The wildcard matches that are skipped because their nodes are missing.
     missing: Vec<ZkPath>,
+    /// The pattern of the puts, and all paths that it stands for.
+    matched: (Option<Pattern>, Vec<ZkPath>),
 }
 
 impl<'a> Puts<'a> {
@@ -193,6 +214,7 @@ impl<'a> Puts<'a> {
             unplanned_bytes: 0,
             planned: 0,
             missing: Vec::new(),
+            matched: (None, Vec::new()),
         }
     }
 
@@ -215,7 +237,9 @@ impl<'a> Puts<'a> {
             // That is not worth a prompt, because undo would leave such a node anyway.
             self.planner.consent.accepts_irreversible |= is_blind;
             self.plan(if is_blind { WriteMode::Blind } else { WriteMode::Conditional }).await;
-            report_missing(&self.planner, &std::mem::take(&mut self.missing), total)?;
+            let (missing, (pattern, paths)) = (std::mem::take(&mut self.missing), &self.matched);
+            report_missing(&self.planner, &missing, total)?;
+            require_names(&mut self.planner, pattern.as_ref(), paths, &missing);
             if self.planned > 0 {
                 // The first puts were dropped, so the change cannot be planned again after a conflict.
                 return self.planner.run(context).await.map(drop);
@@ -265,9 +289,9 @@ pub(crate) async fn put_to_matches(
     mut rules: PutRules,
 ) -> Result<(), Stop> {
     rules.writes_equal = !matches.is_pattern;
-    let named = matches.named.clone();
+    let (named, pattern) = (matches.named.clone(), matches.pattern.clone());
     let paths = planner.paths_of(matches);
-    let mut puts = Puts::new(planner, rules);
+    let mut puts = Puts { matched: (pattern, paths.clone()), ..Puts::new(planner, rules) };
     for path in paths {
         let is_match = !named.contains(&path);
         puts.add(Put { is_match, ..Put::new(path, data.clone()) }).await;

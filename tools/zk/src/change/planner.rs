@@ -88,6 +88,8 @@ struct Draft {
     canary_paths: Vec<ZkPath>,
     /// The errors that stop the change, unless it may be partial.
     failures: Vec<Error>,
+    /// The texts of the errors that were noted.
+    failed: HashSet<String>,
     /// The cells of the failures, once these have been reported.
     incomplete: BTreeSet<String>,
     reads: Vec<Fingerprint>,
@@ -217,8 +219,8 @@ impl<'a> Planner<'a> {
     pub(crate) fn fail(&mut self, err: Error) {
         let is_known =
             |known: &Error| known.is_unavailable() && cell_of(known.path()) == cell_of(err.path());
-        // Each target of a copy fails with the error of their source.
-        if self.draft.failures.last().is_some_and(|last| last.to_string() == err.to_string()) {
+        // Each target of a copy fails with the error of their source, and a node can fail in a scan and in its edit.
+        if !self.draft.failed.insert(err.clone().with_op("").to_string()) {
             return;
         }
         if !err.is_unavailable() || !self.draft.failures.iter().any(is_known) {

@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 
 use zkcells::internal::tree::check_new_levels;
+use zkcells::wildcard::Pattern;
 use zkcells::{Cells, Conn, Error, ErrorKind, ZkPath};
 
 pub(crate) use zkcells_change::rollout::cell_name as cell_of;
@@ -41,13 +42,15 @@ pub(crate) struct Matches {
     pub(crate) is_pattern: bool,
     /// Those of `paths` that the user has spelled out, so that they must not be skipped.
     pub(crate) named: HashSet<ZkPath>,
+    /// The pattern, if each of its names must lead to a node.
+    pub(crate) pattern: Option<Pattern>,
 }
 
 impl Matches {
     /// Returns the one node `path`.
     pub(crate) fn of(path: ZkPath) -> Self {
         let named = HashSet::from([path.clone()]);
-        Matches { paths: vec![path], failures: Vec::new(), is_pattern: false, named }
+        Matches { paths: vec![path], failures: Vec::new(), is_pattern: false, named, pattern: None }
     }
 }
 
@@ -111,7 +114,10 @@ pub(crate) async fn expand(
             }
             let mut search = zkcells::internal::expand(conn, &head).await;
             search.found.extend(target::missing_names(&head, &search.found, &search.failed));
-            failures = search.failed.into_iter().map(|it| it.error.at(&it.prefix)).collect();
+            let unsearched = search.failed.iter().map(|it| it.prefix.as_str());
+            let unmatched = target::unmatched_names(&head, &search.found, unsearched);
+            failures.extend(unmatched.into_iter().map(|(_, err)| err));
+            failures.extend(search.failed.into_iter().map(|it| it.error.at(&it.prefix)));
             search.found
         }
     };
@@ -120,7 +126,7 @@ pub(crate) async fn expand(
     }
     let paths = tops.into_iter().flat_map(|top| target::named_below(&pattern, top)).collect();
     let named = target::named_below(&pattern, ZkPath::root()).into_iter().collect();
-    Ok(Some(Matches { paths, failures, is_pattern: true, named }))
+    Ok(Some(Matches { paths, failures, is_pattern: true, named, pattern: Some(pattern) }))
 }
 
 /// Returns the error for a pattern without a node.

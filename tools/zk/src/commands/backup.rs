@@ -85,7 +85,7 @@ pub(super) async fn select(context: &mut Context, paths: Vec<String>) -> Result<
         if is_cell && (err.is_unavailable() || context.is_unusable_cell(&err)) {
             failed.push((pattern.extend_to_wildcard(prefix), err));
         } else if err.kind() == ErrorKind::NoNode {
-            missing.push(err);
+            missing.push((prefix, err));
         } else {
             context.report(err);
         }
@@ -102,7 +102,7 @@ pub(super) async fn select(context: &mut Context, paths: Vec<String>) -> Result<
         nodes.paths.iter().filter_map(|text| target::pattern(target::trimmed(text)).ok());
     let patterns: Vec<_> = patterns.filter(|pattern| !pattern.is_literal()).collect();
     if patterns.is_empty() || context.offline.is_some() || context.exit_code() != 0 {
-        missing.into_iter().for_each(|err| context.report(err));
+        missing.into_iter().for_each(|(_, err)| context.report(err));
         return Ok(Selection { roots, failed });
     }
     // A cell without a match may have been wiped. If its root node is missing, the backup records it as failed.
@@ -122,12 +122,12 @@ pub(super) async fn select(context: &mut Context, paths: Vec<String>) -> Result<
             && err.kind() != ErrorKind::NoAuth
         {
             // One wiped cell must not prevent the backup of the others.
-            missing.retain(|named| cell_of(named.path()) != cell.name());
+            missing.retain(|(named, _)| cell_of(named.as_str()) != cell.name());
             roots.push(root.clone());
             failed.push((root, err));
         }
     }
-    missing.into_iter().for_each(|err| context.report(err));
+    missing.into_iter().for_each(|(_, err)| context.report(err));
     Ok(Selection { roots, failed })
 }
 

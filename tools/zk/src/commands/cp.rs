@@ -346,6 +346,11 @@ async fn write_directory(
             Err(err) => return Err(err.into()),
         };
         let file = writer.file_of(&entry.path).and_then(|file| {
+            let is_single_file = file == top && entry.stat.num_children == 0 && !top.is_dir();
+            if is_single_file && !entry.acl.is_empty() && !is_open(&entry.acl) {
+                let why = "it is protected, but a single file cannot state its ACL; copy it into an existing directory, or add --no-acl";
+                return Err(Error::new("", &entry.path, ErrorKind::BadArguments).with_detail(why));
+            }
             if !options.dry_run {
                 writer.write(&entry, readers(&entry.acl))?;
             }
@@ -364,11 +369,9 @@ async fn write_directory(
         context.out.item(|| item(&from, &to, &entry.data))?;
     }
     context.out.flush()?;
-    if writer.protected > 0 && writer.can_state_acls() {
+    if writer.protected > 0 {
         let nodes = counted(writer.protected, "protected node");
         print_message(format!("{nodes}: zknode.acls has the ACLs, with their password hashes"));
-    } else if writer.protected > 0 {
-        print_message("the node is protected, but a single file cannot state its ACL");
     }
     let state = if options.dry_run { "plan" } else { "done" };
     let nodes = counted(written, "node");

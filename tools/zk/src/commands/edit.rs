@@ -87,6 +87,7 @@ pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Sto
     if args.force && matches.is_pattern {
         // With -f, even the nodes that braces spell out may be missing.
         matches.named.clear();
+        matches.pattern = None;
     }
     let missing = if args.force { Missing::Ignore } else { Missing::Report };
     let node = match &matches.paths[..] {

@@ -115,6 +115,9 @@ pub(super) async fn run(context: &mut Context, mut args: LsArgs) -> Result<(), S
                 Ok(read) => preview(&node.path, &read.data),
                 Err(err) => format!("({})", err.kind()),
             });
+            // The scan has reported each node whose stat is denied.
+            let is_reported = |err: &Error| args.recursive && err.kind() == ErrorKind::NoAuth;
+            let stat = stat.filter(|stat| !stat.as_ref().is_err_and(is_reported));
             show(context, &args, &node, &display_name(name), stat, text)?;
         }
     }

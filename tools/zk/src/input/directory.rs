@@ -556,7 +556,7 @@ impl DirectoryWriter {
     }
 
     /// Whether the top is a directory, which can have an ACL file.
-    pub(crate) fn can_state_acls(&self) -> bool {
+    fn can_state_acls(&self) -> bool {
         !self.open.is_empty()
     }
 

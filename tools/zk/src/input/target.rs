@@ -1,7 +1,7 @@
 //! Expands the PATH arguments of `zk`, which may contain wildcards, into one `NodeTarget` per node.
 //!
 //! A path that is spelled out must exist, so `/app/{a,b}` reports a missing `/app/b`. Only `*`, `?` and `[…]` skip
-//! missing nodes.
+//! missing nodes. Beside those, each name in braces must have at least one match.
 
 use std::collections::HashSet;
 
@@ -14,7 +14,6 @@ use super::args::PathArgs;
 use crate::context::{Context, Missing};
 use crate::term::describe::printable;
 use crate::term::names;
-use crate::term::output::print_message;
 
 /// How many patterns are resolved at the same time.
 const MAX_CONCURRENT_PATTERNS: usize = 16;
@@ -161,6 +160,10 @@ pub(crate) async fn resolve_with(
                 let err = Error::new("", &path, ErrorKind::NoNode);
                 on_failed(context, pattern, path, err);
             }
+            let unsearched = matches.failed.iter().map(|it| it.prefix.as_str());
+            for (prefix, err) in unmatched_names(pattern, &matches.found, unsearched) {
+                on_failed(context, pattern, prefix, err);
+            }
         }
         if matches.searched > 0 {
             context.count_success();
@@ -192,31 +195,46 @@ pub(crate) fn named_below(pattern: &Pattern, top: ZkPath) -> Vec<ZkPath> {
 }
 
 /// Returns the paths that `pattern` spells out, and that its search has neither `found` nor `failed` to check.
-///
-/// A pattern such as `/zk/*/{a,b}` spells out no whole path. If it has matches, a warning is printed for each of its
-/// names that is in none of them.
 pub(crate) fn missing_names(pattern: &Pattern, found: &[ZkPath], failed: &[Failed]) -> Vec<ZkPath> {
     let mut named = named_below(pattern, ZkPath::root());
-    if named.is_empty() {
-        let seen = found.iter().chain(failed.iter().map(|it| &it.prefix));
-        let seen: HashSet<_> = seen.flat_map(|path| path.components().enumerate()).collect();
-        for level in (0..depth(pattern.as_str())).filter(|_| !found.is_empty()) {
-            let unseen = pattern
-                .names_at(level)
-                .iter()
-                .filter(|name| !seen.contains(&(level, name.as_str())));
-            for name in unseen {
-                print_message(format!(
-                    "{}: nothing matches for {}",
-                    printable(pattern.as_str()),
-                    printable(name)
-                ));
-            }
-        }
-    }
     let found: HashSet<_> = found.iter().collect();
     named.retain(|path| !found.contains(path) && !failed.iter().any(|it| path.is_in(&it.prefix)));
     named
+}
+
+/// Returns an error for each name of a pattern such as `/zk/*/{a,b}` that none of its matches has, with the pattern up
+/// to that name. A name that may be in one of the `unsearched` subtrees is accepted.
+pub(crate) fn unmatched_names<'a>(
+    pattern: &Pattern,
+    found: &'a [ZkPath],
+    unsearched: impl Iterator<Item = &'a str>,
+) -> Vec<(ZkPath, Error)> {
+    if found.is_empty() || !named_below(pattern, ZkPath::root()).is_empty() {
+        return Vec::new();
+    }
+    let names = |path: &'a str| path.split('/').filter(|name| !name.is_empty());
+    let unsearched: Vec<_> = unsearched.collect();
+    let known_levels = unsearched.iter().map(|path| names(path).count()).min();
+    let paths = found.iter().map(ZkPath::as_str).chain(unsearched);
+    let seen: HashSet<_> = paths.flat_map(|path| names(path).enumerate()).collect();
+    let mut above = ZkPath::root();
+    let mut unmatched = Vec::new();
+    let components = pattern.as_str().split('/').skip(1).take(known_levels.unwrap_or(usize::MAX));
+    for (level, component) in components.enumerate() {
+        for name in pattern.names_at(level) {
+            if !seen.contains(&(level, name.as_str())) {
+                let why = format!(
+                    "nothing matches for {} in {}",
+                    printable(name),
+                    printable(pattern.as_str())
+                );
+                unmatched
+                    .push((above.child(name), Error::from(ErrorKind::NoNode).with_detail(why)));
+            }
+        }
+        above = above.child(component);
+    }
+    unmatched
 }
 
 /// Returns the message for a pattern without a match. Brackets and braces may have been meant as plain text.

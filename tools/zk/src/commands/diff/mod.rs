@@ -115,6 +115,7 @@ pub(super) async fn run(context: &mut Context, args: DiffArgs) -> Result<(), Sto
     for (name, tree) in [("A", &source), ("B", &target)] {
         if let Consistency::Inconsistent(why) = tree.consistency() {
             print_message(format!("{name} is inconsistent: {why}"));
+            context.count_difference();
         }
     }
     let progress = Progress::new("nodes compared");
