@@ -30,10 +30,10 @@
 //! A node is skipped with its subtree if the mirror may not read it, the target rejects it, or the source hides its
 //! readers' digest hashes from a mirror without `ADMIN`. An unreadable node counts as skipped even if it is ephemeral.
 //!
-//! The older copy of a skipped node stays. If the source has revoked any of its readers, the mirror revokes all read
-//! access to it and its descendants. A mirror without credentials deletes it instead, or empties it if it is the top
-//! node. **A private copy keeps its readers if the mirror finds it unreadable at a start or after a failure**, because that
-//! looks the same as a wrong password, which must not take the copies away from every site.
+//! The older copy of a skipped node stays. If the mirror can no longer see all readers of that copy in the source's ACL,
+//! it revokes all read access to the copy and its descendants. A mirror without credentials deletes it instead, or
+//! empties it if it is the top node. **A private copy keeps its readers if the mirror finds it unreadable at a start or
+//! after a failure**, because that looks the same as a wrong password, which must not take the copies from every site.
 //!
 //! # Limits
 //!

@@ -1199,6 +1199,7 @@ async fn a_name_beside_a_wildcard_must_have_a_match() {
         ("zk acl add -r ip:10.0.0.3:r '/zk/*/app/{dir,typo}' -y", 1, "nothing matches for typo"),
         ("zk rm -r '/zk/*/app/{dir,typo}' -y", 1, "nothing matches for typo"),
         ("zk diff before.zst /zk/a/app; zk set '/zk/*/{app,limited}' x -y", 0, "missing in b"),
+        ("zk edit -f '/zk/b/{app,typo}/c*' -y", 0, "1 set"),
         ("zk set -c '/zk/*/app/{d*,new}' x -y", 2, "cannot mix"),
         ("zk quota remove '/zk/a/{app,limited}' -y", 1, "/zk/a/app"),
         ("zk diff '/zk/{a,b}/app/{dir,typo}'", 3, "/zk/b/app/typo"),

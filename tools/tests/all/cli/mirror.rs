@@ -243,6 +243,12 @@ async fn a_mirror_restarts_although_its_excluded_node_is_gone() {
     first.exit_code().await;
     sites.global.conn.delete("/config/locks", Version::Any).await.unwrap();
     sites.follow(&words).logs("following copy=").await;
+
+    sites.configure(json!({"nyc": "127.0.0.1:1"}));
+    let mut command = sites.zk.zk(&["sync", "--follow", "--timeout=1s"]);
+    let log = sites.zk.dir.join("down");
+    command.args(words.split(' ')).env_remove("RUST_LOG").stderr(File::create(&log).unwrap());
+    Follower { child: command.spawn().unwrap(), log }.logs("waiting for a cell").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

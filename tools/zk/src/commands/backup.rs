@@ -85,7 +85,7 @@ pub(super) async fn select(context: &mut Context, paths: Vec<String>) -> Result<
         if is_cell && (err.is_unavailable() || context.is_unusable_cell(&err)) {
             failed.push((pattern.extend_to_wildcard(prefix), err));
         } else if err.kind() == ErrorKind::NoNode {
-            missing.push((prefix, err));
+            missing.push((resolve_local(context, &prefix), err));
         } else {
             context.report(err);
         }

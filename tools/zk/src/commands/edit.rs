@@ -88,6 +88,7 @@ pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Sto
         // With -f, even the nodes that braces spell out may be missing.
         matches.named.clear();
         matches.pattern = None;
+        matches.failures.retain(|err| err.kind() != ErrorKind::NoNode);
     }
     let missing = if args.force { Missing::Ignore } else { Missing::Report };
     let node = match &matches.paths[..] {

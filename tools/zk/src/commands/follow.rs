@@ -7,7 +7,6 @@
 //! copy has a `state` node, which an operator deletes to let a stopped mirror resume.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::ready;
 #[cfg(feature = "servers")]
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -150,7 +149,7 @@ impl FollowArgs {
                 Stop::Failed(err) if err.is_unavailable() => {
                     let why = err.to_string();
                     telemetry::send(Level::WARN, move || {
-                        warn!(target: LOG_TARGET, why, "waiting for the source, to check --exclude");
+                        warn!(target: LOG_TARGET, why, "waiting for a cell, to check --exclude");
                     });
                     tokio::time::sleep(context.timeout).await;
                 }
@@ -200,11 +199,22 @@ async fn check_first_excludes(
         return Ok(());
     }
     let state = |copy: &ZkPath| target.exists(format!("{copy}{MIRROR_SUFFIX}/state")).start();
-    let states: FuturesUnordered<_> = copies.iter().map(state).collect();
-    // The mirror itself refuses a source that is missing.
-    if states.any(|state| ready(matches!(state, Ok(Some(_))))).await
-        || source.exists(top).await?.is_none()
+    let mut states: FuturesUnordered<_> = copies.iter().map(state).collect();
+    let mut failures = Vec::new();
+    while let Some(state) = states.next().await {
+        match state {
+            Ok(Some(_)) => return Ok(()),
+            Err(err) if err.is_unavailable() => failures.push(err),
+            _ => {}
+        }
+    }
+    if failures.len() == copies.len()
+        && let Some(err) = failures.pop()
     {
+        return Err(err.into());
+    }
+    // The mirror itself refuses a source that is missing.
+    if source.exists(top).await?.is_none() {
         return Ok(());
     }
     require_matches(&Subtree::at(source, top)?, std::slice::from_ref(top), excludes).await
@@ -267,7 +277,7 @@ async fn serve_metrics(
     let bound = listener.local_addr().map_err(failed)?;
     telemetry::send(Level::INFO, move || info!(target: LOG_TARGET, "metrics on {bound}"));
     let render = zkcells_server::record_metrics()?;
-    let page = axum::routing::get(move || ready(render()));
+    let page = axum::routing::get(move || std::future::ready(render()));
     let routes: axum::Router = axum::Router::new().route("/metrics", page);
     let mut server = tokio::task::JoinSet::new();
     server.spawn(axum::serve(listener, routes).into_future());
