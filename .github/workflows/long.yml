@@ -33,7 +33,7 @@ jobs:
         command: ${{ fromJSON(needs.list.outputs.commands) }}
     runs-on: ubuntu-24.04
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init --privileged
     timeout-minutes: 360
     env:

@@ -18,7 +18,7 @@ jobs:
     runs-on: ubuntu-24.04
     # The test of the packages needs mounts and namespaces.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init --privileged
     timeout-minutes: 180
     steps:

@@ -21,7 +21,7 @@ jobs:
     runs-on: ubuntu-24.04
     # The scripts install Debian's packages. --init reaps the servers that they detach.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --init
     timeout-minutes: 90
     steps:

@@ -124,7 +124,7 @@ impl Allowance {
     pub(crate) fn refund(&self, bytes: usize) {
         let add = |left: isize| (left > 0).then(|| self.total.min(left + bytes.cast_signed()));
         // It fails only if the allowance is spent.
-        let _ = self.left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        let _ = self.left.try_update(Ordering::Relaxed, Ordering::Relaxed, add);
     }
 
     pub(crate) fn is_spent(&self) -> bool {

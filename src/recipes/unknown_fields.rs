@@ -311,7 +311,7 @@ impl<'a> Json<'a> {
         }
         let mut unnamed = Vec::new();
         for field in std::mem::take(unknown) {
-            let value = Some(field.text.as_bytes()).filter(|_| !ignored.contains(&id_of(&field)));
+            let value = (!ignored.contains(&id_of(&field))).then_some(field.text.as_bytes());
             let Some(value) = value.map(Json::parse).transpose()?.filter(Json::has_object) else {
                 unknown.push(field);
                 continue;

@@ -8,7 +8,10 @@ runs:
         git config --global --add safe.directory "$PWD"
         rustup component add clippy rustfmt
         apt-get update -qq
-        apt-get install -qq -y --no-install-recommends npm python3-pip python3-venv
+        apt-get install -qq -y --no-install-recommends python3-pip python3-venv
+    - uses: actions/setup-node@v4
+      with:
+        node-version: 26
     - uses: mamba-org/setup-micromamba@v2
       with:
         init-shell: none

@@ -105,11 +105,12 @@ pub fn hide_from_others(file: &File) -> io::Result<()> {
     Ok(())
 }
 
-/// Takes an exclusive lock on `file` until it is closed, and waits for it. On Windows, nothing is locked.
+/// Takes an exclusive lock on `file` until it is closed, and waits for it. On Windows, nothing is locked,
+/// because a lock there would also keep readers out.
 #[cfg_attr(windows, expect(unused_variables))]
 pub fn lock(file: &File) -> io::Result<()> {
     #[cfg(unix)]
-    rustix::fs::flock(file, rustix::fs::FlockOperation::LockExclusive)?;
+    file.lock()?;
     Ok(())
 }
 
@@ -117,8 +118,8 @@ pub fn lock(file: &File) -> io::Result<()> {
 #[cfg_attr(windows, expect(unused_variables))]
 pub fn try_lock(file: &File) -> io::Result<bool> {
     #[cfg(unix)]
-    match rustix::fs::flock(file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
-        Err(rustix::io::Errno::WOULDBLOCK) => return Ok(false),
+    match file.try_lock() {
+        Err(std::fs::TryLockError::WouldBlock) => return Ok(false),
         locked => locked?,
     }
     Ok(true)

@@ -167,7 +167,7 @@ impl Role {
 }
 
 async fn update_forever(member: Membership) {
-    for load in 0_u64.. {
+    for load in 0..u64::MAX {
         tokio::time::sleep(Duration::from_secs(1)).await;
         member.set_json(&load).await.unwrap();
     }

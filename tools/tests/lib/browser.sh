@@ -1,11 +1,10 @@
 # For tools/tests/long.d/web-ui and etc/docs/make-pictures: installs Chromium, Playwright and axe-core, and sets
-# NODE_PATH.
+# NODE_PATH. It needs Node.
 
-playwright=1.66.1 axe=4.14.1
+playwright=1.66.1 axe=4.14.2
 browser=$PWD/target/playwright-$playwright-axe-$axe
 command -v chromium >/dev/null || apt-get install -y -qq chromium >/dev/null
 if [[ ! -d $browser ]]; then
-    command -v npm >/dev/null || apt-get install -y -qq npm >/dev/null
     mkdir -p "$browser.new"
     (cd "$browser.new" && PLAYWRIGHT_SKIP_BROWSER_DOWNLOAD=1 npm install --silent "playwright-core@$playwright" "axe-core@$axe")
     mv "$browser.new" "$browser"

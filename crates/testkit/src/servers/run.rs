@@ -62,7 +62,7 @@ impl EnsembleRun {
             written.map_err(|err| self.error("cells/keep has exited", err))?;
         }
         let output = tokio::task::spawn_blocking(move || up.wait_with_output());
-        let output = output.await.map_err(io::Error::other).and_then(|output| output);
+        let output = output.await.map_err(io::Error::other).flatten();
         self.check(output)
     }
 

@@ -127,20 +127,18 @@ fn fetch_ticket(service: &str, host: &str) -> Result<(), String> {
         let cause = text.split_once(" (").and_then(|(_, cause)| cause.strip_suffix(')'));
         cause.filter(|_| err.minor != 0).unwrap_or(&text).to_string()
     };
-    let own = OidSet::new().and_then(|mut mechanisms| {
-        mechanisms.add(&GSS_MECH_KRB5)?;
-        Cred::acquire(None, None, CredUsage::Initiate, Some(&mechanisms))
-    });
+    let own = OidSet::singleton(GSS_MECH_KRB5)
+        .and_then(|mechanisms| Cred::acquire(None, None, CredUsage::Initiate, Some(&mechanisms)));
     let own = own.map_err(|err| {
         format!(
             "no Kerberos ticket: {}; run kinit, or name a keytab in KRB5_CLIENT_KTNAME",
             cause(err)
         )
     })?;
-    let target = Name::new(format!("{service}@{host}").as_bytes(), Some(&GSS_NT_HOSTBASED_SERVICE));
+    let target = Name::new(format!("{service}@{host}").as_bytes(), Some(GSS_NT_HOSTBASED_SERVICE));
     // These are the flags of the client crate. The token of this context is never sent.
     let flags = target.and_then(|target| {
-        let mut context = ClientCtx::new(Some(own), target, CtxFlags::all(), Some(&GSS_MECH_KRB5));
+        let mut context = ClientCtx::new(Some(own), target, CtxFlags::all(), Some(GSS_MECH_KRB5));
         context.step(None, None)?;
         context.flags()
     });

@@ -334,7 +334,7 @@ impl PolledServer {
         let usual = self.took.iter().flatten().min().copied().unwrap_or_default();
         let wait =
             if self.is_late { SILENT_AFTER.max(usual * 3) } else { LATE_AFTER.max(usual * 3 / 2) };
-        Some(self.asked? + wait).filter(|_| self.is_in_flight && self.health.error.is_none())
+        (self.is_in_flight && self.health.error.is_none()).then_some(self.asked? + wait)
     }
 
     fn record(&mut self, result: Result<ServerReport, String>) {

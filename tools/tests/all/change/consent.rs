@@ -91,7 +91,7 @@ fn write_before_deletes(fleet: &Fleet, count: usize) {
             let take = |left: usize| left.checked_sub(1);
             if direction == Direction::ToServer
                 && frame.get(4..8) == Some(&DELETE)
-                && left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, take).is_ok()
+                && left.try_update(Ordering::SeqCst, Ordering::SeqCst, take).is_ok()
             {
                 drop(other.set("/app/config", "busy", Version::Any).start());
             }

@@ -214,7 +214,7 @@ async fn the_stat_of_a_node_agrees_with_its_children() {
     let site = Site::new(|options| options).await;
     site.admin.create("/a", "", Mode::Persistent).await.unwrap();
     let writes = async {
-        for number in 0.. {
+        for number in 0..u64::MAX {
             site.admin.create(format!("/a/{number}"), "", Mode::Persistent).await.unwrap();
             tokio::task::yield_now().await;
             site.admin.delete(format!("/a/{number}"), Version::Any).await.unwrap();

@@ -56,13 +56,14 @@ fn parse_point(text: &str) -> Result<Point, String> {
     {
         return Ok(Point::Zxid(zxid));
     }
-    let local = || text.parse::<jiff::civil::DateTime>()?.to_zoned(TimeZone::system());
+    let local = || text.parse::<jiff::civil::DateTime>()?.to_zoned_datetime(TimeZone::system());
     let time = text.parse().or_else(|_| local().map(|time| time.timestamp()));
     let time = time.or_else(|_| {
         let span = zkcells_text::parse_duration(text.trim_end_matches(" ago"))?;
         jiff::Timestamp::now().checked_sub(span).map_err(|err| err.to_string())
     });
-    time.map(|time| Point::Time(time.into())).map_err(|why| {
+    let time = time.and_then(|time| time.try_into().map_err(|err: jiff::Error| err.to_string()));
+    time.map(Point::Time).map_err(|why| {
         format!(
             "expected a zxid such as 0x10000002a, or a time such as 10m, '2026-03-01 14:30:00' or 2026-03-01T13:30:00Z ({why})"
         )

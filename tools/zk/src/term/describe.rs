@@ -53,7 +53,7 @@ pub(crate) fn missing_line(name: &str) -> String {
 /// Formats milliseconds since 1970 in local time.
 pub(crate) fn time(millis: i64, format: &str) -> String {
     match Timestamp::from_millisecond(millis) {
-        Ok(time) => time.to_zoned(TimeZone::system()).strftime(format).to_string(),
+        Ok(time) => time.to_zoned_datetime(TimeZone::system()).strftime(format).to_string(),
         // Beyond the year 9999: the server's clock is wrong.
         Err(_) => format!("{millis}ms"),
     }
