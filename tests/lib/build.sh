@@ -6,9 +6,11 @@ build_tests() {
     local built
     # A selection of packages or targets can change the features of dependencies, and cargo then builds everything again.
     built=$(cargo test --no-run --profile "${ZKCELLS_PROFILE:-test}" --message-format=json-render-diagnostics) || exit
-    binary() { sed -n "s|.*\"executable\":\"\([^\"]*/deps/$1-[0-9a-f]*\)\".*|\1|p" <<<"$built"; }
+    executables() { sed -n "s|.*\"executable\":\"\([^\"]*/$1\)\".*|\1|p" <<<"$built"; }
+    # Only the names of tests have a hash. Their directories depend on the version of cargo.
+    binary() { executables "$1-[0-9a-f]\{16\}"; }
     all=$(binary all) tools=$(binary tools)
-    build=${all%/deps/*}
+    build=$(dirname "$(executables zk)")
     mapfile -t units < <(binary '[^/"]*' | grep -vxF -e "$all" -e "$tools")
 }
 

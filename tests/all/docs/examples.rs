@@ -5,7 +5,8 @@ use std::process::Command;
 /// Returns the command for an example, which cargo has built.
 pub(super) fn example(name: &str) -> Command {
     let tests = std::env::current_exe().unwrap();
-    let mut command = Command::new(tests.parent().unwrap().with_file_name("examples").join(name));
+    let examples = tests.ancestors().map(|it| it.join("examples")).find(|it| it.is_dir());
+    let mut command = Command::new(examples.unwrap().join(name));
     command.env_remove("ZK_CLIENT_CONFIG");
     command
 }
