@@ -46,7 +46,8 @@ pub fn age(pid: u32) -> std::io::Result<Option<Duration>> {
 #[cfg(windows)]
 fn with_process<T>(pid: u32, read: impl FnOnce(&sysinfo::Process) -> T) -> Option<T> {
     use sysinfo::{Pid, ProcessRefreshKind, ProcessesToUpdate, System};
-    let mut system = System::new();
+    // In sysinfo 0.40, this cannot fail on Windows.
+    let mut system = System::new().ok()?;
     let pid = Pid::from_u32(pid);
     let details = ProcessRefreshKind::nothing();
     system.refresh_processes_specifics(ProcessesToUpdate::Some(&[pid]), true, details);
