@@ -89,7 +89,7 @@ final class CuratorRoundTrips {
                 done(0);
                 break;
             case "Election":
-                try (var latch = new LeaderLatch(client, top + "/candidates")) {
+                try (var latch = new LeaderLatch(client, top + "/election")) {
                     latch.start();
                     latch.await();
                     done(0);

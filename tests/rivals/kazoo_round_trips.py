@@ -63,7 +63,7 @@ def perform(client, queue, operation, top, done):
         with client.Semaphore(f"{top}/semaphore", max_leases=PERMITS):
             done()
     elif operation == "Election":
-        client.Election(f"{top}/candidates").run(done)
+        client.Election(f"{top}/election").run(done)
     elif operation == "DoubleBarrier":
         barrier = client.DoubleBarrier(f"{top}/barrier", 1)
         barrier.enter()

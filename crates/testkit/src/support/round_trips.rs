@@ -109,8 +109,8 @@ pub const SCENARIOS: [Scenario; 18] = {
         row("view, 1,000 tablets", Operation::View, Tablets(1000), 4),
         row("view, 10,000 tablets", Operation::View, Tablets(10_000), 14),
         row("tree read, 1,000 tablets", Operation::ReadTree, Tablets(1000), 9),
-        // The exact count is 64. On a busy machine, the proxy counts a few round trips twice.
-        row("tree read, 10,000 tablets", Operation::ReadTree, Tablets(10_000), 75),
+        // The exact count is 45. On a busy machine, the proxy counts a few round trips twice.
+        row("tree read, 10,000 tablets", Operation::ReadTree, Tablets(10_000), 55),
     ]
 };
 
