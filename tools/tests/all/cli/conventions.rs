@@ -489,3 +489,17 @@ async fn missing_data_is_no_silent_success() {
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
+
+#[test]
+fn times_are_in_the_zone_that_tz_names() {
+    let zk = Workdir::new("{}");
+    // A zone file with one rule: five hours behind UTC.
+    let counts_and_offset = [0, 0, 0, 0, 1, 4, -5 * 3600].map(i32::to_be_bytes).concat();
+    let zone = [&b"TZif"[..], &[0; 16], &counts_and_offset, b"\0\0WST\0"].concat();
+    std::fs::create_dir_all(zk.dir.join("zones/Far")).unwrap();
+    std::fs::write(zk.dir.join("zones/Far/West"), zone).unwrap();
+    let mut stat = zk.zk(&["--server", "memory:", "stat", "/zookeeper"]);
+    stat.env("TZDIR", zk.dir.join("zones")).env("TZ", "Far/West");
+    let (_, output, errors) = outcome(stat.output().unwrap());
+    assert!(output.contains("Created: 1969-12-31 19:00:00"), "{output}{errors}");
+}
