@@ -7,7 +7,7 @@
 use tracing::warn;
 
 use super::node_kind::{NodeKind, number_of};
-use super::node_names::distance;
+use super::node_names::{ContenderName, LockRole, distance, stem};
 use super::retry::LONG_PAUSE;
 use super::waiter::{Waiter, Woken};
 use crate::conn::{Conn, ConnExt as _};
@@ -18,7 +18,7 @@ use crate::tree::stats::stats;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct UnknownContender {
     pub(crate) path: ZkPath,
-    /// `None` if it may not be read. The node is then assumed to be ephemeral.
+    /// `None` if it may not be read, or is a writer's node that is gone. The node is then assumed to be ephemeral.
     pub(crate) stat: Option<Stat>,
 }
 
@@ -51,6 +51,8 @@ pub(crate) async fn unknown_contenders(
 }
 
 /// Returns those of the children `names` of `dir` that are ephemeral, or may not be read.
+///
+/// A writer counts even if its node is gone, because a downgrade replaces that node with one that `names` lacks.
 pub(super) async fn ephemeral_children(
     conn: &dyn Conn,
     dir: &ZkPath,
@@ -64,6 +66,9 @@ pub(super) async fn ephemeral_children(
             Ok(ReadReply::Exists(Some(stat))) if stat.is_ephemeral() => {
                 unknown.push(UnknownContender { path, stat: Some(stat) });
             }
+            Ok(ReadReply::Exists(None)) if may_be_writer(path.name()) => {
+                unknown.push(UnknownContender { path, stat: None });
+            }
             Ok(_) => {}
             Err(err) if err.kind() == ErrorKind::NoAuth => {
                 unknown.push(UnknownContender { path, stat: None });
@@ -72,6 +77,14 @@ pub(super) async fn ephemeral_children(
         }
     }
     Ok(unknown)
+}
+
+/// Whether `name` can belong to the writer of a read-write lock. Most layouts name it like a plain lock.
+fn may_be_writer(name: &str) -> bool {
+    ContenderName::parse(name).is_some_and(|it| {
+        matches!(it.role, LockRole::Lock | LockRole::Writer)
+            && stem(it.names, LockRole::Writer, "").is_some()
+    })
 }
 
 /// Waits until `older` is deleted or changed.

@@ -338,6 +338,31 @@ async fn a_former_holder_never_acts_as_its_successor() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_election_does_not_lead_beside_a_writer_that_is_just_downgrading() {
+    use Layout::{Curator, Kazoo, Native, Vitess, Zksync};
+    for (writes, campaigns) in
+        [(Zksync, Native), (Curator, Native), (Kazoo, Native), (Native, Vitess)]
+    {
+        let other = MemoryConn::new();
+        let lock = RwLock::new(other.clone(), "/l").with_layout(writes);
+        let mut writer = Some(lock.write().await.unwrap());
+        let conn = Intercept::new(Arc::new(other.ensemble().connect()));
+        let (sender, readers) = std::sync::mpsc::channel();
+        conn.on(move |request| {
+            let writer =
+                writer.take_if(|it| format!("{:?}", request.op).contains(it.path().name()))?;
+            sender.send(writer.downgrade().until_stalled().unwrap().unwrap()).unwrap();
+            None
+        });
+        let result =
+            acquire_as(conn.clone(), "election", campaigns, Duration::from_secs(600)).await;
+        let row = format!("{campaigns} beside {writes}");
+        assert!(readers.try_recv().expect(&row).is_valid(), "{row}");
+        assert_refused(result, "belongs to a lock", &row);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_used_up_counter_is_reset_beside_leader_and_locks() {
     let acl = vec![Acl::world(Perms::ALL), Acl::new(Perms::READ, "ip", "10.0.0.7")];
     for (recipe, child) in [("election", "/l/leader"), ("semaphore", "/l/locks")] {

@@ -287,7 +287,7 @@ async fn a_creator_that_may_not_delete_gives_up() {
 async fn contended_locks_for_many_keys_leave_no_node() {
     let ensemble = MemoryEnsemble::new();
     let conns = [ensemble.connect(), ensemble.connect()];
-    for key in 0..1000 {
+    for key in 0..10_000 {
         let path = format!("/keys/{key}");
         let holder = Lock::new(conns[key % 2].clone(), &path).acquire().await.unwrap();
         let mut waiter = Lock::new(conns[1 - key % 2].clone(), &path).acquire();
