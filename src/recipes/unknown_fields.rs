@@ -9,8 +9,8 @@
 //!    is dropped that would change what the document decodes to. The unknown fields below it go to the member that the
 //!    type writes in its place.
 //!
-//! An object that the type reads but leaves out, as with `skip_serializing_if`, can have unknown fields, too. It is
-//! kept whole, and gives them to the new value if that has the object.
+//! An object that the type reads but leaves out, as with `skip_serializing_if`, can have unknown fields, too. If it
+//! has any, it is kept whole, and gives them to the new value if that has the object.
 //!
 //! Unknown values are copied as text, which keeps their numbers exact.
 
@@ -107,7 +107,7 @@ enum Kind<'a> {
 struct UnknownField<'a> {
     key: String,
     text: &'a str,
-    /// Whether it is an object that the type reads, but has left out.
+    /// Whether it is an object with unknown fields that the type reads, but has left out.
     is_left_out: bool,
 }
 
@@ -270,14 +270,52 @@ impl<'a> Json<'a> {
         if self.follow_renames(&(&ignored | &own_fields), &clashing)? {
             return self.drop_known::<T>(is_old);
         }
+        let mut objects = BTreeSet::new();
         self.retain_unknown(&mut |id, field| {
-            field.is_left_out |= is_old
-                && !ignored.contains(&id)
-                && !clashing.contains_key(&id)
-                && field.text.starts_with('{');
-            ignored.contains(&id) || is_old && field.is_left_out
+            let is_read = !ignored.contains(&id) && !clashing.contains_key(&id);
+            if is_old && is_read && field.text.starts_with('{') {
+                objects.insert((id, field.text));
+            }
+            true
+        });
+        let left_out = self.with_ignored_member(objects, &mut is_same)?;
+        self.retain_unknown(&mut |id, field| {
+            field.is_left_out = left_out.contains(&(id, field.text));
+            ignored.contains(&id) || field.is_left_out
         });
         Ok(())
+    }
+
+    /// Returns those of `objects`, which are fields that this value lacks, below which the type ignores a member.
+    fn with_ignored_member(
+        &self,
+        objects: BTreeSet<(FieldId, &'a str)>,
+        is_same: &mut dyn FnMut(&str) -> Result<bool, MergeError>,
+    ) -> Result<BTreeSet<(FieldId, &'a str)>, MergeError> {
+        // The objects of one field share the test of each member.
+        let mut is_ignored: HashMap<(FieldId, String), bool> = HashMap::new();
+        let mut found = BTreeSet::new();
+        for (id, text) in objects {
+            let object = Json::parse(text.as_bytes())?;
+            for (keys, value) in object.descendants().filter(|(keys, _)| !keys.is_empty()) {
+                let member = (id, format!("{keys:?}"));
+                if !is_ignored.contains_key(&member) {
+                    let mut misfit = text.to_owned();
+                    misfit.replace_range(
+                        text.substr_range(value.text).ok_or(MergeError::Invalid)?,
+                        MISFIT,
+                    );
+                    let document =
+                        self.write(&|other, it| (other == id && it == text).then_some(&misfit));
+                    is_ignored.insert(member.clone(), is_same(&document)?);
+                }
+                if is_ignored[&member] {
+                    found.insert((id, text));
+                    break;
+                }
+            }
+        }
+        Ok(found)
     }
 
     /// Replaces each field that the type writes under another key by the unknown fields below it. Returns whether there
@@ -418,18 +456,13 @@ impl<'a> Json<'a> {
         if is_object { format!("{{{parts}}}") } else { format!("[{parts}]") }
     }
 
-    /// Returns the scalars in this value by their keys. Those in an array share its keys.
-    fn scalars(&self) -> Scalars<'_> {
-        let mut scalars = Scalars::new();
+    /// Returns this value and all values in it, each with the keys that lead to it. Those in an array share its keys.
+    fn descendants(&self) -> impl Iterator<Item = (Vec<&str>, &Json<'a>)> {
         let mut pending = vec![(Vec::new(), self)];
-        while let Some((keys, value)) = pending.pop() {
+        std::iter::from_fn(move || {
+            let (keys, value) = pending.pop()?;
             match &value.kind {
-                // This removes differences of spelling, as in escapes and in `1.0`.
-                Kind::Scalar => {
-                    let parsed = serde_json::from_str::<serde_json::Value>(value.text);
-                    let text = parsed.map_or_else(|_| value.text.to_owned(), |it| it.to_string());
-                    scalars.entry(keys).or_default().insert(text.trim_end_matches(".0").to_owned());
-                }
+                Kind::Scalar => {}
                 Kind::Array(elements) => {
                     pending.extend(elements.iter().map(|it| (keys.clone(), it)))
                 }
@@ -439,6 +472,18 @@ impl<'a> Json<'a> {
                     );
                 }
             }
+            Some((keys, value))
+        })
+    }
+
+    /// Returns the scalars in this value by their keys.
+    fn scalars(&self) -> Scalars<'_> {
+        let mut scalars = Scalars::new();
+        for (keys, value) in self.descendants().filter(|(_, it)| matches!(it.kind, Kind::Scalar)) {
+            // This removes differences of spelling, as in escapes and in `1.0`.
+            let parsed = serde_json::from_str::<serde_json::Value>(value.text);
+            let text = parsed.map_or_else(|_| value.text.to_owned(), |it| it.to_string());
+            scalars.entry(keys).or_default().insert(text.trim_end_matches(".0").to_owned());
         }
         scalars
     }
@@ -493,25 +538,36 @@ fn origins<'j>(
     for (index, scalars) in stored.iter().enumerate() {
         each_scalar(scalars).for_each(|scalar| having.entry(scalar).or_default().push_back(index));
     }
+    // Both sides count, because a default that only one stored element spells out is common among the others.
+    let mut counts: HashMap<_, usize> = HashMap::new();
+    for scalar in elements.iter().chain(&stored).flat_map(each_scalar) {
+        *counts.entry(scalar).or_default() += 1;
+    }
     let mut is_taken = vec![false; stored.len()];
-    let mut origins = Vec::new();
-    for element in &elements {
-        // Its rarest scalar has the fewest candidates.
-        let rarest = each_scalar(element).filter_map(|it| Some((having.get(&it)?.len(), it))).min();
-        let candidates = rarest.and_then(|(_, scalar)| having.get_mut(&scalar));
-        let origin = candidates.and_then(|candidates| {
-            while candidates.front().is_some_and(|index| is_taken[*index]) {
-                candidates.pop_front();
+    let mut origins = vec![None; elements.len()];
+    // No candidate agrees if the type has changed the spelling of a scalar. Such an element chooses last.
+    for must_agree in [true, false] {
+        for (element, origin) in elements.iter().zip(&mut origins).filter(|(_, it)| it.is_none()) {
+            let mut scalars: Vec<_> = each_scalar(element).collect();
+            scalars.sort_by_cached_key(|scalar| counts[scalar]);
+            for scalar in &scalars {
+                let Some(candidates) = having.get_mut(scalar) else { continue };
+                while candidates.pop_front_if(|index| is_taken[*index]).is_some() {}
             }
-            let mut free =
-                candidates.iter().take(MAX_CANDIDATES).filter(|index| !is_taken[**index]);
-            // None agrees if the type has changed the spelling of another scalar.
-            free.find(|index| agree(element, &stored[**index])).or(candidates.front()).copied()
-        });
-        if let Some(index) = origin {
-            is_taken[index] = true;
+            let candidates = scalars.iter().flat_map(|scalar| {
+                // Only the element and one candidate have this scalar.
+                let is_unique = counts[scalar] == 2;
+                having.get(scalar).into_iter().flatten().map(move |index| (*index, is_unique))
+            });
+            let mut free = candidates.take(MAX_CANDIDATES).filter(|(index, _)| !is_taken[*index]);
+            let chosen = free.find(|(index, is_unique)| {
+                *is_unique || !must_agree || agree(element, &stored[*index])
+            });
+            if let Some((index, _)) = chosen {
+                is_taken[index] = true;
+                *origin = Some(index);
+            }
         }
-        origins.push(origin);
     }
     // The type has changed the spelling of the others.
     let mut rest = (0..stored.len()).filter(|index| !is_taken[*index]);

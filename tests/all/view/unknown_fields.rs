@@ -342,3 +342,68 @@ async fn an_object_that_was_left_out_does_not_pass_for_a_default_beside_it() {
     let result = edited(r#"{"a":{"w":0,"x":5}}"#, |outer: &mut Outer| outer.n = 1);
     assert_eq!(result.await.unwrap(), r#"{"n":1,"b":{"w":0},"a":{"w":0,"x":5}}"#);
 }
+
+#[tokio::test]
+async fn an_object_that_the_type_never_writes_can_be_cleared() {
+    #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Outer {
+        n: u32,
+        #[serde(skip_serializing)]
+        legacy: Option<BTreeMap<String, Vec<Weight>>>,
+    }
+    let migrate = |outer: &mut Outer| outer.n += outer.legacy.take().unwrap()["a"][0].w;
+    let result = edited(r#"{"legacy":{"a":[{"w":7}]},"x":1}"#, migrate);
+    assert_eq!(result.await.unwrap(), r#"{"n":7,"x":1}"#);
+}
+
+#[tokio::test]
+async fn a_left_out_object_refuses_an_edit_of_its_element_only_for_unknown_fields() {
+    #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Limits {
+        reads: Weight,
+    }
+    #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Limited {
+        n: u32,
+        #[serde(skip_serializing_if = "is_default")]
+        limits: Limits,
+    }
+    fn is_default(limits: &Limits) -> bool {
+        limits.reads.w == 0
+    }
+    let edit = |elements: &mut Vec<Limited>| elements[0].n = 3;
+    let other = r#"{"n":2,"limits":{"reads":{"w":0,"x":1}}}"#;
+    for limits in ["{}", r#"{"reads":{}}"#, r#"{"reads":{"w":0}}"#] {
+        let result = edited(&format!(r#"[{{"n":1,"limits":{limits}}},{other}]"#), edit).await;
+        assert_eq!(result, Ok(format!(r#"[{{"n":3}},{other}]"#)), "{limits}");
+    }
+    assert_eq!(edited(&format!("[{other}]"), edit).await, Err(ErrorKind::BadData));
+}
+
+#[tokio::test]
+async fn a_default_that_one_element_spells_out_does_not_attract_another() {
+    #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    struct Server {
+        name: String,
+        port: u16,
+        #[serde(default)]
+        drained: bool,
+    }
+    // No single value identifies a server.
+    let servers = [("b", 2), ("a", 2), ("b", 1), ("a", 1)];
+    let text = |(name, port), drained| {
+        format!(r#"{{"name":"{name}","port":{port}{drained},"x":"{name}{port}"}}"#)
+    };
+    let spelled_out = r#","drained":false"#;
+    for count in [2, 4] {
+        let servers = &servers[..count];
+        let stored =
+            servers.iter().map(|it| text(*it, if *it == servers[0] { spelled_out } else { "" }));
+        let stored = format!("[{}]", stored.collect::<Vec<_>>().join(","));
+        let data = edited(&stored, |_: &mut BTreeSet<Server>| {}).await.unwrap();
+        assert!(servers.iter().all(|it| data.contains(&text(*it, spelled_out))), "{data}");
+    }
+}
