@@ -71,8 +71,11 @@ impl MetaConn {
     /// `Config` if a cell that is usable now has an [unreadable secret or TLS file](crate::cells#unreadable-secrets) in
     /// `cells`. The old configuration stays.
     pub fn replace(&self, cells: Cells) -> Result<()> {
+        let is_other = !self.cells().is_clone_of(&cells);
         self.0.cache.replace(cells.clone())?;
-        log_reload(&cells);
+        if is_other {
+            log_reload(&cells);
+        }
         Ok(())
     }
 

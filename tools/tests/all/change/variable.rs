@@ -62,12 +62,14 @@ async fn the_gateway_reloads_a_changed_file_and_outlasts_a_bad_one() {
         r#"wait_for() { for _ in $(seq 600); do eval "$1" && return; sleep 0.2; done; false; }
         replace() { echo "$1" > next; mv next served.json; }
         replace '{"a": "memory:"}'
-        zk --config served.json gateway --port 0 > out 2> log & trap 'kill $!' EXIT
-        wait_for 'grep -q listening out'; server=$(sed -n 's/listening on //p' out)
+        zk --config served.json gateway --port 0 --dns 127.0.0.1:0 --dns-zone zk=/zk/a/ns > out 2> log & trap 'kill $!' EXIT
+        wait_for 'grep -q listening out'; server=$(sed -n 's/^listening on //p' out)
         replace '{'; wait_for 'grep -q "reload failed" log'; zk --server $server ls /zk/a
-        replace '{"a": "memory:", "b": "memory:"}'; wait_for 'zk --server $server ls /zk | grep -q b'; cat log"#,
+        replace '{"a": "memory:", "b": "memory:"}'; wait_for 'zk --server $server ls /zk | grep -q b'
+        wait_for 'grep -q "reloaded cells=2" log'; cat log"#,
     );
     assert_eq!(log.matches("reload failed").count(), 1, "{log}");
+    assert!(!log.contains("reloaded cells=1"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
