@@ -19,7 +19,7 @@ use zkcells::{
     Perms, Result, ZkPath,
 };
 
-use crate::openness::is_for;
+use crate::openness::{is_for, reveals};
 use crate::rollout::{Edit, Edits, Plan, key_of};
 
 /// How many ACLs of parents are read at the same time.
@@ -100,15 +100,52 @@ impl NewAcls {
     /// # Errors
     ///
     /// The errors of [`below`](Self::below), and of [`Edits`]. `InvalidAcl` if a stated ACL lets no client create the
-    /// planned children.
+    /// planned children, or if the plan writes to an existing node that has more readers than that ACL.
     ///
     /// # Cancel safety
     ///
     /// It only reads.
     pub async fn apply(&self, conn: &dyn Conn, plan: &mut Plan) -> Result<()> {
+        // A transaction says of each node whether it is new.
+        if !self.stated.is_empty() && !plan.is_atomic() {
+            let checks = plan.cells().iter().map(|cell| self.check_existing(conn, &cell.edits));
+            try_join_all(checks.collect::<Vec<_>>()).await?;
+        }
         let cells = plan.edits_mut().filter(|edits| edits.has_create_without_acl());
         let cells: Vec<_> = cells.map(|edits| self.apply_to_cell(conn, edits)).collect();
         try_join_all(cells).await.map(drop)
+    }
+
+    /// Fails if `edits` would show data to a client from which the stated ACL hides it.
+    async fn check_existing(&self, conn: &dyn Conn, edits: &Edits) -> Result<()> {
+        let creators = self.stated.iter().filter(|entry| entry.scheme == "auth");
+        let of_creator = creators.fold(Perms::NONE, |perms, entry| perms | entry.perms);
+        let mut identities = None;
+        for edit in edits.without_creates() {
+            let Edit::Set { before, .. } = edit? else { continue };
+            if !reveals(&before.acl, &self.stated) {
+                continue;
+            }
+            let own = match &identities {
+                Some(own) => own,
+                None => identities.insert(self.identities(conn, &before.path).await?),
+            };
+            // The entry `auth` stands for the authenticated identities of this client.
+            let is_own =
+                |entry: &&Acl| entry.scheme != "ip" && own.iter().any(|it| is_for(entry, it));
+            let resolved = before
+                .acl
+                .iter()
+                .filter(is_own)
+                .map(|it| Acl::new(of_creator, &*it.scheme, &*it.id));
+            let stated: Vec<Acl> = self.stated.iter().cloned().chain(resolved).collect();
+            if reveals(&before.acl, &stated) {
+                let why = "it exists, and has more readers than --acl allows; \
+                           restrict it with zk acl set, or omit --acl";
+                return Err(Error::new("", before.path, ErrorKind::InvalidAcl).with_detail(why));
+            }
+        }
+        Ok(())
     }
 
     async fn apply_to_cell(&self, conn: &dyn Conn, edits: &mut Edits) -> Result<()> {
@@ -173,6 +210,17 @@ impl NewAcls {
             Some((Identity::new(&*auth.scheme, user), password.to_owned()))
         };
         credentials.iter().flatten().filter_map(login).collect()
+    }
+
+    /// Returns who this client is in the cell of `path`.
+    async fn identities(&self, conn: &dyn Conn, path: &ZkPath) -> Result<Vec<Identity>> {
+        match conn.who_am_i(path).await {
+            // Servers before ZooKeeper 3.7 do not report them.
+            Err(err) if err.kind() == ErrorKind::Unsupported => {
+                Ok(self.logins(path).into_iter().map(|(identity, _)| identity).collect())
+            }
+            identities => identities,
+        }
     }
 }
 
@@ -256,7 +304,7 @@ impl Parents<'_> {
             return Ok(Vec::new());
         }
         let logins = self.rule.logins(child);
-        let identities = self.identities(dir, &logins).await?;
+        let identities = self.identities(dir).await?;
         let is_superuser = identities.iter().any(|it| it.scheme == "super");
         let own = if is_superuser { Perms::ALL } else { permissions(&acl, identities) };
         if !own.has(Perms::CREATE) && !self.planned.contains_key(&key_of(dir)) {
@@ -294,19 +342,9 @@ impl Parents<'_> {
         Ok(Vec::new())
     }
 
-    async fn identities(
-        &mut self,
-        path: &ZkPath,
-        logins: &[(Identity, String)],
-    ) -> Result<&[Identity]> {
+    async fn identities(&mut self, path: &ZkPath) -> Result<&[Identity]> {
         if self.identities.is_none() {
-            self.identities = Some(match self.conn.who_am_i(path).await {
-                // Servers before ZooKeeper 3.7 do not report them.
-                Err(err) if err.kind() == ErrorKind::Unsupported => {
-                    logins.iter().map(|(identity, _)| identity.clone()).collect()
-                }
-                identities => identities?,
-            });
+            self.identities = Some(self.rule.identities(self.conn, path).await?);
         }
         Ok(self.identities.as_deref().unwrap_or_default())
     }

@@ -77,6 +77,36 @@ async fn a_stated_acl_wins() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_stated_acl_keeps_data_out_of_an_existing_node_with_more_readers() {
+    let fleet = fleet_with_vault().await;
+    fleet.ok(&format!("{USERS}; mkdir keys; cp secret keys/key; zk set -c /zk/b/keys/key word"));
+    let writers = [
+        "zk set ACL -c DIR/key word",
+        "zk cp ACL secret DIR/key",
+        "zk cp ACL --no-acl /zk/b/keys/key DIR/key",
+        "zk sync ACL dir:keys DIR --yes",
+        "zk sync ACL --no-acl /zk/b/keys DIR --yes",
+    ];
+    let bob = "digest:bob:2jmj7l5rSw0yVb/vlWAYkK/YBwk=";
+    let mut table = Table::default();
+    for (existing, code, data) in [
+        ("world:anyone:cdrwa", 1, "old"),
+        (&format!("auth::cdrwa,{bob}:r"), 1, "old"),
+        (&format!("auth::cdrwa,{bob}:w"), 0, "word"),
+        ("auth::rw", 0, "word"),
+    ] {
+        for writer in writers {
+            fleet.ok(&format!("{USERS}; zk rm -rf --no-undo /zk/a/app/keys; zk touch /zk/a/app/keys; zk create --acl {existing} /zk/a/app/keys/key old"));
+            let writer =
+                writer.replace("ACL", "--acl auth::cdrwa").replace("DIR", "/zk/a/app/keys");
+            let (found, _, errors) = fleet.sh(&format!("{USERS}; {writer}"));
+            let stored = fleet.ok(&format!("{USERS}; zk cat /zk/a/app/keys/key"));
+            table.check((existing, writer, errors), (found, stored.trim()), (Some(code), data));
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn only_an_acl_that_is_known_and_admits_its_creator_is_inherited() {
     let fleet = fleet_with_vault().await;
     fleet.ok(&format!(
