@@ -80,7 +80,11 @@ pub(super) struct CommonOptions {
     #[arg(skip)]
     pub(super) path_servers: Option<String>,
 
-    /// Whether an argument is a path below `/zk`.
+    /// The servers of the target of a copy, if it is a `zk://` address. A check must read those, and not the source.
+    #[arg(skip)]
+    pub(super) target_servers: Option<String>,
+
+    /// Whether an argument is a path below `/zk`. With `target_servers`, only the target counts.
     #[arg(skip)]
     pub(super) names_cell: bool,
 
@@ -197,7 +201,11 @@ impl CommonOptions {
             ("ZK_ALLOW_READ_ONLY", self.allow_read_only.then(|| "1".into())),
         ];
         ChildCells {
-            server: self.path_servers.clone().or(self.server.clone()),
+            server: self
+                .target_servers
+                .clone()
+                .or(self.path_servers.clone())
+                .or(self.server.clone()),
             names_cell: self.names_cell,
             config: self.config.clone(),
             cells: self

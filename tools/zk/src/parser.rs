@@ -156,6 +156,10 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
         style.check_meaning(path).map_err(|why| conflict(&why))?;
         args.options.names_cell |= path.starts_with("/zk/");
     }
+    if let Some((servers, path)) = address::target_of_copy(&matches) {
+        args.options.target_servers = Some(servers.into());
+        args.options.names_cell = path.starts_with("/zk/");
+    }
     #[cfg(feature = "servers")]
     if let Subcommand::Server(server) = &args.subcommand {
         server.validate().map_err(|why| conflict(&why))?;

@@ -54,6 +54,32 @@ async fn a_child_gets_the_cells_of_its_parent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_check_of_a_copy_reads_its_target() {
+    let fleet = Fleet::start().await;
+    let a = fleet.servers[0].address();
+    let b = fleet.servers[1].address();
+    fleet
+        .ok("zk create /zk/a/cell a; zk create /zk/b/cell b; zk backup /zk/a/app/dir -o saved.zst");
+    let mut table = Table::default();
+    for (number, copy) in [
+        "cp cells.json".into(),
+        "cp -r /zk/a/app/dir".into(),
+        "sync /zk/a/app/dir".into(),
+        format!("--server {a} sync /app/dir"),
+        "restore saved.zst".into(),
+    ]
+    .iter()
+    .enumerate()
+    {
+        let (_, output, errors) = fleet.sh(&format!(
+            "{}; zk {copy} zk://{b}/app/{number} --yes --check ./child; cat seen",
+            child("zk cat /cell")
+        ));
+        table.check((copy, errors), output.lines().last(), Some("b"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_child_does_not_get_the_credentials_of_its_parent() {
     let parent = "zk --auth digest:ann lock /zk/a/app/lock --";
     Fleet::start().await.assert_all(&[

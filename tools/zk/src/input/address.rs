@@ -84,6 +84,15 @@ pub(crate) fn node_arguments(matches: &ArgMatches) -> Vec<&str> {
     typed.flatten().filter_map(|text| text.to_str()).collect()
 }
 
+/// Returns the servers and the path of the target of a copy in `matches`, if that is an address.
+pub(crate) fn target_of_copy(matches: &ArgMatches) -> Option<(&str, &str)> {
+    if let Some((_, subcommand)) = matches.subcommand() {
+        return target_of_copy(subcommand);
+    }
+    let typed = ["target", "destination"].iter().filter_map(|id| matches.try_get_raw(id).ok()?);
+    parts(typed.flatten().next()?.to_str()?)
+}
+
 /// Returns the servers of the PATH arguments in `matches`, if they are addresses.
 pub(crate) fn servers_of_paths(matches: &ArgMatches) -> Result<Option<String>, Error> {
     if let Some((_, subcommand)) = matches.subcommand() {
