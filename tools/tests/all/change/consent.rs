@@ -23,6 +23,12 @@ async fn a_repeated_rollout_first_checks_the_cells_that_have_the_change() {
         ("zk rm -f /zk/a/app/none --check false", 1, "the check"),
         ("zk touch /zk/b/app/last; zk rm -f '/zk/{a,b}/app/last' -y --check 'test $ZK_CELLS = b'", 1, "after a"),
         ("zk dns rm -f /zk/a/app/none --check false", 1, "the check"),
+        ("zk rm -f '/zk/*/app/none' -y --check false", 1, "the check"),
+        ("zk rm -f '/zk/a/app/no*' -y --check false", 1, "the check"),
+        (&format!("zk --server {server} rm -f '/no*' -y --check false"), 1, "the check"),
+        ("zk rm '/zk/*/app/last' -y --check 'test $ZK_CELLS = b'", 1, "after a"),
+        // A cell without the parent has never had the node.
+        ("zk touch -p /zk/b/own/flag; zk rm '/zk/*/own/flag' -y --check 'test $ZK_CELLS = b'", 0, ""),
         ("zk set -c /zk/a/app/one 1; zk set '/zk/*/app/one' 2 --yes --check 'test $ZK_CELLS = a'", 0, ""),
         // An earlier run may also have written a cell of which a part is left out.
         ("zk create -p /zk/a/p/x n=1; zk create -p /zk/b/p/x n=2; zk create /zk/b/p/y '{'", 0, ""),

@@ -127,6 +127,8 @@ pub(crate) struct Planner<'a> {
     unchanged: Unchanged,
     /// The paths that a delete with a check spells out, and that may be gone already.
     named_deletes: Vec<ZkPath>,
+    /// The existing parents of what a delete with a check matches. An earlier run may have emptied them.
+    deleted_below: Vec<ZkPath>,
     /// The subcommand's main arguments, for the journal.
     subject: String,
     /// The tree of each cell, as it was before its first read.
@@ -154,6 +156,7 @@ impl<'a> Planner<'a> {
             stated_acl: Vec::new(),
             unchanged: Unchanged::IfNodeExists,
             named_deletes: Vec::new(),
+            deleted_below: Vec::new(),
             subject: subject.into(),
             pins: HashMap::new(),
             draft: Draft::default(),
@@ -181,14 +184,26 @@ impl<'a> Planner<'a> {
     }
 
     /// Notes that the change deletes `nodes`, so that a cell which lacks them already has it.
-    pub(crate) fn set_deleted(&mut self, nodes: &PathArgs) {
+    pub(crate) async fn set_deleted(&mut self, nodes: &PathArgs) {
         self.unchanged = Unchanged::Always;
         self.consent.accepts_missing = nodes.force;
-        if nodes.force && self.args.check.is_some() {
-            let patterns =
-                nodes.paths.iter().flat_map(|text| target::pattern(target::trimmed(text)));
-            self.named_deletes =
-                patterns.flat_map(|it| target::named_below(&it, ZkPath::root())).collect();
+        if self.args.check.is_none() {
+            return;
+        }
+        for text in nodes.paths.iter().map(|text| target::trimmed(text)) {
+            let Ok(pattern) = target::pattern(text) else { continue };
+            if nodes.force {
+                self.named_deletes.extend(target::named_below(&pattern, ZkPath::root()));
+            }
+            let (parent, _) = text.rsplit_once('/').unwrap_or_default();
+            if pattern.wildcard_depth() > 0
+                && target::depth(parent) >= self.cell_depth()
+                && let Ok(parents) = target::pattern(target::trimmed(&format!("{parent}/")))
+            {
+                let search = zkcells::internal::expand(&*self.conn, &parents).await;
+                search.failed.into_iter().for_each(|it| self.fail(it.error.at(&it.prefix)));
+                self.deleted_below.extend(search.found);
+            }
         }
     }
 
@@ -250,9 +265,7 @@ impl<'a> Planner<'a> {
         match read {
             Ok(value) => {
                 let cell = cell_of(path.as_str());
-                if !self.draft.cells.iter().rev().any(|known| known == cell) {
-                    self.draft.cells.push(cell.into());
-                }
+                self.draft.add_cell(cell);
                 if self.args.check.is_some() || self.args.first.iter().any(|name| name == cell) {
                     self.draft.canary_paths.push(path.clone());
                 }
@@ -467,9 +480,13 @@ impl<'a> Planner<'a> {
     /// Returns the draft with the ACLs that its new nodes, its rollback and its masking need, and what its failures leave out.
     async fn finish_draft(&mut self, context: &mut Context) -> Result<(Draft, Vec<String>), Stop> {
         for path in self.named_deletes.clone() {
-            if !self.draft.failures.iter().any(|err| cell_of(err.path()) == cell_of(path.as_str()))
-            {
+            if !self.draft.has_failed(cell_of(path.as_str())) {
                 self.accept(&path, Ok(()));
+            }
+        }
+        for cell in self.deleted_below.iter().map(|parent| cell_of(parent.as_str())) {
+            if !self.draft.has_failed(cell) {
+                self.draft.add_cell(cell);
             }
         }
         let mut draft = std::mem::take(&mut self.draft);
@@ -615,6 +632,16 @@ impl<'a> Planner<'a> {
 }
 
 impl Draft {
+    fn add_cell(&mut self, cell: &str) {
+        if !self.cells.iter().rev().any(|known| known == cell) {
+            self.cells.push(cell.into());
+        }
+    }
+
+    fn has_failed(&self, cell: &str) -> bool {
+        self.failures.iter().any(|err| cell_of(err.path()) == cell)
+    }
+
     /// Reports the failures, and returns what they leave out. Returns an error if they stop the change.
     fn check_failures(
         &mut self,

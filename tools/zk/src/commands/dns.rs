@@ -231,8 +231,8 @@ async fn remove(context: &mut Context, nodes: &PathArgs, plan: &PlanArgs) -> Res
     let (targets, failures) = target::resolve_all(context, nodes).await;
     let conn = context.conn.clone();
     let mut planner = Planner::new(conn.clone(), plan, &nodes.paths.join(" "));
-    planner.set_deleted(nodes);
     failures.into_iter().for_each(|err| planner.fail(err));
+    planner.set_deleted(nodes).await;
     while planner.needs_attempt() {
         let reads = targets.iter().map(|name| (name.path.clone(), plan_name_removal(&*conn, name)));
         planner.add_all(reads.collect(), Depth::Node).await;

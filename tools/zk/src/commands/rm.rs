@@ -60,11 +60,11 @@ pub(super) async fn run(context: &mut Context, mut args: RmArgs) -> Result<(), S
     let has_final_slash = args.recursive && check_final_slash(&args)?;
     args.plan.confirm.yes &= !has_final_slash;
     let mut planner = Planner::new(context.conn.clone(), &args.plan, &args.nodes.paths.join(" "));
-    planner.set_deleted(&args.nodes);
     planner.consent.always_asks |= has_final_slash;
     planner.consent.accepts_tops = args.force_top;
     let (mut targets, failures) = target::resolve_all(context, &args.nodes).await;
     failures.into_iter().for_each(|err| planner.fail(err));
+    planner.set_deleted(&args.nodes).await;
     // Without -r: how many children of each node are deleted, too.
     let mut children: HashMap<ZkPath, i32> = HashMap::new();
     let named: HashSet<ZkPath> = targets.iter().map(|target| target.path.clone()).collect();
