@@ -1,6 +1,6 @@
-//! Finds the settings of a `zoo.cfg` that the parser of ZooKeeper 3.8 and 3.9 refuses.
+//! Finds the settings of a `zoo.cfg` with which ZooKeeper 3.8 and 3.9 do not start.
 //!
-//! `tools/tests/data/zoo-cfg-cases` has an example of each, and is also run against that parser.
+//! `tools/tests/data/zoo-cfg-cases` has an example of each that their parser refuses, and is also run against that parser.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,6 +14,9 @@ type Properties = BTreeMap<String, String>;
 
 /// The `tickTime` of a file without one, in milliseconds.
 const DEFAULT_TICK: i32 = 3000;
+
+const NIO_FACTORY: &str = "org.apache.zookeeper.server.NIOServerCnxnFactory";
+const NETTY_FACTORY: &str = "org.apache.zookeeper.server.NettyServerCnxnFactory";
 
 const SASL_ENABLED: &str = "quorum.auth.enableSasl";
 const SASL_FOR_LEARNERS: &str = "quorum.auth.learnerRequireSasl";
@@ -135,7 +138,11 @@ impl<'a> Settings<'a> {
     }
 
     pub(super) fn client_port(&self) -> Option<u16> {
-        self.value("clientPort")?.parse().ok().filter(|port| *port != 0)
+        self.port("clientPort")
+    }
+
+    fn port(&self, key: &str) -> Option<u16> {
+        self.value(key)?.parse().ok().filter(|port| *port != 0)
     }
 
     /// Returns the ids of the server lines whose client address is not `clientPortAddress`, if that is an IP address.
@@ -160,6 +167,18 @@ impl<'a> Settings<'a> {
     pub(super) fn why_unchecked(&self) -> Option<String> {
         if self.membership().any(|(key, _)| is_hierarchical(key)) {
             return Some("groups and weights are not checked".into());
+        }
+        let factory = self.value("serverCnxnFactory");
+        if let Some(class) = factory.filter(|it| ![NIO_FACTORY, NETTY_FACTORY].contains(it)) {
+            return Some(format!(
+                "serverCnxnFactory={} is no class of ZooKeeper",
+                printable(class)
+            ));
+        }
+        if factory.is_none() && self.port("secureClientPort").is_some() {
+            return Some(format!(
+                "secureClientPort needs serverCnxnFactory={NETTY_FACTORY}, here or as a Java property"
+            ));
         }
         if let Some((key, _)) = self.server_lines().find(|(_, it)| it.matches(';').count() > 1) {
             return Some(format!(
@@ -214,6 +233,18 @@ impl<'a> Settings<'a> {
         for port in ["clientPort", "secureClientPort"] {
             if self.value(&format!("{port}Address")).is_some() && self.value(port).is_none() {
                 unmet.push(format!("{port}Address needs {port}"));
+            }
+        }
+        if let Some(secure) = self.port("secureClientPort") {
+            let addresses =
+                self.value("clientPortAddress").zip(self.value("secureClientPortAddress"));
+            if self.client_port() == Some(secure)
+                && addresses.is_none_or(|(one, other)| one == other)
+            {
+                unmet.push("secureClientPort needs another port than clientPort".into());
+            }
+            if self.value("serverCnxnFactory") == Some(NIO_FACTORY) {
+                unmet.push(format!("secureClientPort needs serverCnxnFactory={NETTY_FACTORY}"));
             }
         }
         for (key, needed) in

@@ -82,3 +82,26 @@ fn a_directory_without_its_zoo_cfg_is_not_known_to_start() {
     fs::write(work.dir.join("myid"), "one\n").unwrap();
     assert_eq!(doctor().0, Some(1));
 }
+
+#[test]
+fn a_tls_port_needs_netty_and_a_port_of_its_own() {
+    let work = Workdir::new("");
+    let netty = "serverCnxnFactory=org.apache.zookeeper.server.NettyServerCnxnFactory";
+    let addresses = "clientPortAddress=127.0.0.1\nsecureClientPortAddress=127.0.0.2";
+    for (settings, expected) in [
+        (format!("secureClientPort=2281\n{netty}"), 0),
+        (format!("secureClientPort=2181\n{netty}\n{addresses}"), 0),
+        (format!("secureClientPort=2181\n{netty}"), 1),
+        (format!("secureClientPort=2281\n{}", netty.replace("Netty", "NIO")), 1),
+        // A Java property or the class path can make these work.
+        ("secureClientPort=2281".into(), 3),
+        ("serverCnxnFactory=NettyServerCnxnFactory".into(), 3),
+    ] {
+        fs::write(work.dir.join("zoo.cfg"), format!("dataDir=.\nclientPort=2181\n{settings}\n"))
+            .unwrap();
+        fs::write(work.dir.join("myid"), "1\n").unwrap();
+        let (code, output, _) =
+            work.run(&["doctor", "--offline", ".", "--strict", "--only", "will-not-start"]);
+        assert_eq!(code, Some(expected), "{settings}: {output}");
+    }
+}
