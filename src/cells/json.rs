@@ -1,4 +1,6 @@
 //! A JSON value type for the configuration file. It keeps the order of keys and rejects duplicate keys.
+//!
+//! Derived readers would quote a misplaced secret in their errors, and could not say why a value fits none of its forms.
 
 use std::fmt;
 

@@ -4,6 +4,7 @@ use std::io::{BufReader, Read as _, Write as _};
 
 use serde_json::Value;
 use tempfile::NamedTempFile;
+use zkcells::naming::Service;
 use zkcells::wildcard::Pattern;
 use zkcells::{Acl, Auth, Cells, Hosts, MemoryEnsemble, ZkPath};
 use zkcells_change::fields::{self, FieldEdit, MissingFields};
@@ -26,13 +27,14 @@ const fn parser(
     Parser { name, sample, check }
 }
 
-pub(crate) const PARSERS: [Parser; 19] = [
+pub(crate) const PARSERS: [Parser; 23] = [
     parser("encoding", b"\xff\xfea\0\x3d\xd8\x00\xde\n\0", encoding),
     parser("properties", b"# c\na\\ b = c\\\n  d\ne:\\u00e9 \n", java_properties),
     parser("size", b"1.5 MiB", size),
     parser("duration", b"1h 30m", duration),
     parser("id", b"0x1f00", id),
     parser("accounts", b"# c\nann:a b\nbob:b\n", account_lines),
+    parser("tokens", b"# c\nann: a-1 \nb2\n", token_lines),
     parser("quoting", br#"set --acl='a b' "c\"d" 'it'\''s' # e"#, words),
     parser("json", br#"{"a \" b": [1.10, {"c\\": null}]}"#, compact_json),
     parser(
@@ -44,6 +46,17 @@ pub(crate) const PARSERS: [Parser; 19] = [
     parser("hosts", b"zk://a:1,[::1]:2/app", hosts),
     parser("pattern", br"/a/{b,c*}/[^d-f]\*?", pattern),
     parser("acl", b"ip:10.0.0.0/8:cdrwa", acl),
+    parser("acl-list", b"x509:CN=a,O=b:r, ip:10.0.0.1:cd", acl_list),
+    parser(
+        "service",
+        br#"{"Entries": [{"ipv4": "10.0.0.1", "named_port_map": {"_web": 80}}]}"#,
+        service,
+    ),
+    parser(
+        "zoo-cfg",
+        b"dataDir=d\ninitLimit=1\nserver.1=h:1:2;3\nserver.2=[::1]:1:2:observer\n",
+        zoo_cfg,
+    ),
     parser("acl-line", br#""a \"b\"/\u00e9" ip:::1:r"#, acl_line),
     parser("tree", br#"{"/a/b": "c", "/a": [1.10]}"#, tree),
     parser("patch-json", br#"a.b.-=2|{ "a.b" : [1], "c": {"d": "e"} }"#, patch),
@@ -120,6 +133,19 @@ fn account_lines(input: &[u8]) -> Option<()> {
     Some(())
 }
 
+fn token_lines(input: &[u8]) -> Option<()> {
+    let tokens = |text: &str| -> Result<Vec<_>, _> {
+        let all = accounts::parse(text, AccountKind::Token);
+        all.map(|account| account.map(|it| it.secret.to_owned())).collect()
+    };
+    let parsed = tokens(text(input)?);
+    assert_eq!(tokens(&with_crlf(text(input)?)), parsed);
+    assert!(
+        parsed.ok()?.iter().all(|token| !token.is_empty() && !token.contains(char::is_whitespace))
+    );
+    Some(())
+}
+
 /// The check and the shell's rules agree on where the comment starts.
 fn words(input: &[u8]) -> Option<()> {
     let (_, line) = zkcells_text::lines(text(input)?).next()?;
@@ -169,6 +195,32 @@ fn acl(input: &[u8]) -> Option<()> {
     let acl: Acl = text(input)?.parse().ok()?;
     assert_eq!(acl.notation().parse().ok(), Some(acl));
     Some(())
+}
+
+/// Only blanks and the commas between entries are lost.
+fn acl_list(input: &[u8]) -> Option<()> {
+    let entries = acl_lines::split_entries(text(input)?);
+    let without_blanks = |text: &str| text.replace(char::is_whitespace, "");
+    assert_eq!(without_blanks(&entries.join(",")), without_blanks(text(input)?));
+    entries.iter().try_for_each(|entry| acl(entry.as_bytes()))
+}
+
+/// The entries that were read survive a write.
+fn service(input: &[u8]) -> Option<()> {
+    let (service, bad) = Service::parse(input);
+    assert_eq!(Service::parse(service.to_json().as_bytes()), (service, Vec::new()));
+    bad.is_empty().then_some(())
+}
+
+fn zoo_cfg(input: &[u8]) -> Option<()> {
+    // That key would open a file.
+    let text = text(input).filter(|it| !it.contains("File") && !it.contains('\\'))?;
+    let file = saved(input);
+    let read = || zkcells_ops::ServerConfig::read(file.path()).ok().map(|it| format!("{it:?}"));
+    let config = read();
+    std::fs::write(&file, with_crlf(text)).expect("room for it");
+    assert_eq!(read(), config);
+    config.map(drop)
 }
 
 /// A file that states the path of the input has one line, which is no comment and gives the same path.

@@ -5,6 +5,9 @@
 
 use crate::lines;
 
+/// The characters with which a shell, a configuration or a word processor opens a quotation.
+pub const QUOTES: [char; 6] = ['"', '\'', '`', '“', '‘', '„'];
+
 /// Checks that `login` is `USER:PASSWORD`, and has nothing that an editor or another tool may have added.
 ///
 /// ```
@@ -26,15 +29,21 @@ pub fn check_login(login: &str) -> Result<(), &'static str> {
     if user.is_empty() || password.is_empty() {
         return Err("lacks a user or a password; expected user:password");
     }
-    if user.starts_with(['"', '\'']) {
+    if user.starts_with(QUOTES) {
         return Err("starts with a quote; remove the quotes");
+    }
+    if user.starts_with('#') {
+        return Err("starts with #, like a comment; expected only user:password");
     }
     if user.trim() != user || password.trim() != password {
         return Err("has a blank before or after the user or the password; remove it");
     }
     let has_scheme = |text: &str| {
-        let rest = text.strip_prefix("digest:").or(text.strip_prefix("sasl:"));
-        rest.is_some_and(|rest| rest.contains(':'))
+        // Vitess writes `digest:USER:PASSWORD`, and zkCli `addauth digest USER:PASSWORD`.
+        text.split_once([':', ' ']).is_some_and(|(first, rest)| {
+            ["digest", "sasl", "addauth"].iter().any(|word| first.eq_ignore_ascii_case(word))
+                && rest.contains(':')
+        })
     };
     // A file with only a password gets its user from elsewhere.
     if has_scheme(login) || has_scheme(password) {

@@ -26,3 +26,19 @@ pub fn join(path: &str, entries: &str) -> String {
         format!("{path} {entries}")
     }
 }
+
+/// Splits `entries` at each comma before a scheme. Other commas are part of an id, as in X.509 names.
+pub fn split_entries(entries: &str) -> Vec<String> {
+    let is_scheme =
+        |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+    let mut list: Vec<String> = Vec::new();
+    for part in entries.split(',') {
+        let has_scheme =
+            part.trim_start().split_once(':').is_some_and(|(start, _)| is_scheme(start));
+        match list.last_mut() {
+            Some(last) if !has_scheme || last.ends_with('\\') => last.extend([",", part]),
+            _ => list.push(part.trim_start().into()),
+        }
+    }
+    list
+}

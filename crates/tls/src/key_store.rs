@@ -166,8 +166,15 @@ fn read(file: &Path, part: StorePart, unlock: Unlock<'_>) -> Result<StoreContent
 /// Files that `cat` has joined may lack a line end between them, or have a byte order mark there.
 fn with_clean_lines(text: &str) -> String {
     let ascii: String = text.chars().filter(char::is_ascii).collect();
-    let split = ascii.replace("----------BEGIN ", "-----\n-----BEGIN ");
-    zkcells_text::lines(&split).flat_map(|(_, line)| [line.trim(), "\n"]).collect()
+    let mut clean = String::new();
+    for (_, line) in zkcells_text::lines(&ascii) {
+        let line = line.trim();
+        match line.find("-----BEGIN ").filter(|_| line.starts_with("-----END ")) {
+            Some(at) => clean.extend([line[..at].trim_end(), "\n", &line[at..], "\n"]),
+            None => clean.extend([line, "\n"]),
+        }
+    }
+    clean
 }
 
 fn read_pem(text: &str, part: StorePart, unlock: Unlock<'_>) -> Result<StoreContent, String> {
@@ -194,7 +201,7 @@ mod tests {
     fn joined_pem_files_lose_no_certificate() {
         let pem = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----";
         let file = tempfile::NamedTempFile::new().unwrap();
-        for between in ["\n", "", "\u{feff}", "\r\n\u{feff}", "\n# café\n  "] {
+        for between in ["\n", "", " ", "\t", "\u{feff}", "\r\n\u{feff}", "\n# café\n  "] {
             let text = format!("{pem}{between}{pem}");
             let wide =
                 format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();

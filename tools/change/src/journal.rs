@@ -382,7 +382,7 @@ impl Journal {
     ///
     /// # Errors
     ///
-    /// `Io` if the user has no home directory. `Config` if `ZK_JOURNAL` starts with `~`, or looks like another switch
+    /// `Io` if the user has no home directory. `Config` if `ZK_JOURNAL` starts with `~` or `$`, or looks like another switch
     /// than `off`.
     pub fn from_env() -> Result<Option<Journal>> {
         let variable =
@@ -392,7 +392,9 @@ impl Journal {
             let word = text.trim().trim_matches(['"', '\'']).trim_end_matches('/').to_lowercase();
             let why = match &*text {
                 "off" => return Ok(None),
-                _ if word.starts_with('~') => "the shell has not expanded its ~; write $HOME",
+                _ if word.starts_with(['~', '$']) => {
+                    "no shell has expanded its ~ or $; write the whole path"
+                }
                 _ if SWITCH_WORDS.contains(&&*word) => {
                     "expected off, or a directory such as ./journal"
                 }
@@ -401,7 +403,7 @@ impl Journal {
             return Err(Error::new("", "ZK_JOURNAL", ErrorKind::Config).with_detail(why));
         }
         let state = variable("XDG_STATE_HOME")
-            .filter(|state| !state.starts_with("~"))
+            .filter(|state| !state.to_string_lossy().starts_with(['~', '$']))
             .or_else(|| variable("LOCALAPPDATA"))
             .or_else(|| Some(std::env::home_dir()?.join(".local/state")))
             .ok_or_else(|| {

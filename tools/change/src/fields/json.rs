@@ -108,6 +108,8 @@ struct Container {
     present: Vec<usize>,
     /// The same indexes by key. It is empty for an array.
     by_key: HashMap<String, Vec<usize>>,
+    /// The length of the longest key that it has ever had.
+    longest_key: usize,
     /// The white space before the closing bracket.
     end: String,
 }
@@ -185,6 +187,7 @@ impl Container {
             members: Vec::new(),
             present: Vec::new(),
             by_key: HashMap::new(),
+            longest_key: 0,
             end: rest.into(),
         };
         members.into_iter().for_each(|member| container.push(member));
@@ -202,8 +205,9 @@ impl Container {
     fn push(&mut self, member: Member) {
         // A key with an unpaired surrogate has no name.
         if self.is_object
-            && let Ok(key) = serde_json::from_str(&member.key)
+            && let Ok(key) = serde_json::from_str::<String>(&member.key)
         {
+            self.longest_key = self.longest_key.max(key.len());
             self.by_key.entry(key).or_default().push(self.members.len());
         }
         self.present.push(self.members.len());
@@ -415,6 +419,10 @@ fn readings<'a>(value: &mut Value, parts: &'a [String]) -> Vec<Reading<'a>> {
         for length in 1..=parts.len() {
             let (first, rest) = parts.split_at(length);
             let key = first.join(".");
+            // A position in an array has one part.
+            if length > 1 && key.len() > container.longest_key {
+                break;
+            }
             let Some(inner) = container.value_mut(&key) else { continue };
             for mut reading in readings(inner, rest) {
                 reading.found.insert(0, key.clone());

@@ -1,7 +1,7 @@
 //! Applies edits to the data of a node, in whichever format it has.
 
 use zkcells::{Error, ErrorKind, ZkPath};
-use zkcells_data::decode::Compression;
+use zkcells_data::decode::{Compression, MAX_UNPACKED};
 
 use super::edit::{FieldEdit, MissingFields};
 use super::{json, lines};
@@ -34,6 +34,9 @@ pub fn patch(
     let failed = |why: String| Error::new("", path, ErrorKind::BadData).with_detail(why);
     let unusable = |why| failed(format!("its data is not KEY=VALUE lines, and not JSON: {why}"));
     let (compression, content) = Compression::unpack(data).unzip();
+    if compression.is_none() && Compression::is_too_large(data) {
+        return Err(failed(format!("it unpacks to over {} MiB", MAX_UNPACKED >> 20)));
+    }
     let (mark, old) =
         zkcells_text::editable(content.as_deref().unwrap_or(data)).map_err(unusable)?;
     let new = match (json::check_container(&old), lines::parse(&old)) {

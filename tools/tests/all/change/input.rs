@@ -109,7 +109,13 @@ async fn a_secret_is_one_identity_or_is_refused() {
         (r"app: pw1", "blank"),
         (r"app:p\tw1", "control character"),
         (r"digest:app:pw1", "scheme"),
+        (r"DIGEST:app:pw1", "scheme"),
+        (r"digest app:pw1", "scheme"),
+        (r"addauth digest app:pw1", "scheme"),
         (r#""app:pw1""#, "quote"),
+        (r"\047app:pw1\047", "quote"),
+        ("“app:pw1”", "quote"),
+        ("#app:pw1", "comment"),
         (r"app:pw1\342\200\216", "invisible"),
         ("app:", "lacks"),
     ] {
@@ -251,6 +257,12 @@ async fn a_mistyped_setting_gets_its_cause() {
         ("zk cp /zk/a/app/config \"$(printf 'copy\\r')\"", 1, "CRLF"),
         (&format!("ZK_JOURNAL=false {set}"), 1, "ZK_JOURNAL"),
         (&format!("ZK_JOURNAL='~/journal' {set}"), 1, "ZK_JOURNAL"),
+        (&format!("ZK_JOURNAL='$HOME/journal' {set}"), 1, "ZK_JOURNAL"),
+        (
+            &format!("zk --config=~/zk.json cells add c {} --root /", fleet.servers[0].address()),
+            1,
+            "write ./",
+        ),
         ("test ! -e OFF -a ! -e false -a ! -e '~'; zk cat /zk/a/app/dir/leaf | grep data", 0, ""),
         (r#"printf '{\n  // ours\n  "a": "h"\n}' > c; ! zk --config c ls /zk/a"#, 0, "no comments"),
         (r#"printf "{'a': 'h'}" > c; ! zk --config c ls /zk/a"#, 0, "double quotes"),
@@ -277,6 +289,9 @@ async fn a_name_of_another_tool_never_becomes_a_local_file() {
         "ann@h:copy",
         "zk/b/app",
         "host:copy",
+        "prod-db1:copy",
+        "10.0.0.5:copy",
+        "$HOME/copy",
     ] {
         for command in [
             "cp -r /zk/a/app/dir",
@@ -379,6 +394,11 @@ async fn input_beyond_a_limit_is_refused_with_little_memory() {
         ("zk apply zeros", "UTF-8"),
         ("yes '{' | tr -d '\\n' | zk apply /dev/stdin", "not a plan"),
         ("zk restore open", "not a backup"),
+        ("mkdir tree; cp --sparse=always zeros tree/zknode.acls; zk cp -r tree /zk/a/t", "UTF-8"),
+        (
+            "head -c 33M zeros | gzip -1 | zk set -c /zk/a/packed -; zk patch /zk/a/packed a=1",
+            "over 32 MiB",
+        ),
         ("zk --config zeros ls /zk", "larger than 1 MiB"),
         ("cp --sparse=always zeros big; zk --config big cells rm a", "larger than 1 MiB"),
     ];

@@ -12,11 +12,12 @@ use zkcells_change::Depth;
 use zkcells_change::openness::admits_others;
 use zkcells_change::rollout::Edit;
 use zkcells_data::inspect::item::Item;
+use zkcells_text::acl_lines::split_entries;
 
 use crate::change::{PlanArgs, Planner};
 use crate::context::{Context, Missing};
 use crate::exit::Stop;
-use crate::input::acl::{parse_acl, split_entries};
+use crate::input::acl::parse_acl;
 use crate::input::args::PathArgs;
 use crate::input::descendants::Descendants;
 use crate::input::target::{self, NodeTarget};

@@ -3,25 +3,11 @@
 use std::path::Path;
 
 use zkcells::{Acl, Error, Secret};
+use zkcells_text::accounts::{QUOTES, check_login};
+use zkcells_text::acl_lines::split_entries;
 
 use crate::exit::Stop;
 use crate::term::prompt;
-
-/// Splits `entries` at each comma before a scheme. Other commas are part of an id, as in X.509 names.
-pub(crate) fn split_entries(entries: &str) -> Vec<String> {
-    let is_scheme =
-        |text: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
-    let mut list: Vec<String> = Vec::new();
-    for part in entries.split(',') {
-        let has_scheme =
-            part.trim_start().split_once(':').is_some_and(|(start, _)| is_scheme(start));
-        match list.last_mut() {
-            Some(last) if !has_scheme || last.ends_with('\\') => last.extend([",", part]),
-            _ => list.push(part.trim_start().into()),
-        }
-    }
-    list
-}
 
 /// Parses ACL entries. Asks for a password for each digest entry without a hash.
 pub(crate) fn parse_acl(entries: &str, password_file: Option<&Path>) -> Result<Vec<Acl>, Stop> {
@@ -60,10 +46,13 @@ fn parse(entries: &str, password_file: Option<&Path>, advice: &str) -> Result<Ve
         // Also accepts `user:password`, the format of the files for --auth.
         let text = password.expose();
         let text = text.strip_prefix(&format!("{}:", entry.id)).unwrap_or(text);
-        if text.starts_with(&format!("\"{}:", entry.id)) {
+        if text.strip_prefix(QUOTES).is_some_and(|it| it.starts_with(&format!("{}:", entry.id))) {
             return Err(failed("the login starts with a quote; remove the quotes".into()));
         }
-        zkcells_text::accounts::check_login(&format!("{}:{text}", entry.id))
+        if text.strip_prefix('#').is_some_and(|it| it.starts_with(&format!("{}:", entry.id))) {
+            return Err(failed("the login starts with #, like a comment".into()));
+        }
+        check_login(&format!("{}:{text}", entry.id))
             .map_err(|why| failed(format!("the password {why}")))?;
         *entry = Acl::digest(entry.perms, &entry.id, text);
     }

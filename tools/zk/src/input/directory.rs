@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, File};
-use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
+use std::io::{self, BufReader, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -22,9 +22,8 @@ use zkcells::tree::{Entry, ScanOptions, depth_first};
 use zkcells::{Acl, Cells, Error, ErrorKind, Stat, ZkPath, null};
 use zkcells_change::openness::is_open;
 use zkcells_data::sources::{EntryStream, Source};
-use zkcells_text::acl_lines;
+use zkcells_text::{TextReader, acl_lines};
 
-use super::acl::split_entries;
 use super::new_file::{self, Readers, file_error};
 use crate::context::Context;
 use crate::sys::directory::{FoldedNames, OpenDirectory, is_in_the_way, is_plain_name, open_plain};
@@ -160,8 +159,10 @@ fn parse_acl_entry(text: &str) -> Result<Acl, Error> {
 }
 
 fn parse_acl(entries: &str) -> Result<Vec<Acl>, String> {
-    let acl: Result<Vec<Acl>, Error> =
-        split_entries(entries.trim()).iter().map(|entry| parse_acl_entry(entry)).collect();
+    let acl: Result<Vec<Acl>, Error> = acl_lines::split_entries(entries.trim())
+        .iter()
+        .map(|entry| parse_acl_entry(entry))
+        .collect();
     let acl = acl.map_err(|err| err.detail().unwrap_or_default().to_owned())?;
     if acl.iter().any(|entry| {
         entry.scheme == "auth" || (entry.scheme == "digest" && !entry.id.contains(':'))
@@ -430,7 +431,10 @@ fn open_regular(name: &Path) -> Result<File, Error> {
     open_plain(name).map_err(failed)
 }
 
-fn read_acl_file(file: &File) -> io::Result<Vec<u8>> {
+fn read_acl_file(mut file: &File) -> io::Result<Vec<u8>> {
+    // This refuses a wrong file by its first bytes.
+    io::copy(&mut TextReader::new(BufReader::new(file)).take(4096), &mut io::sink())?;
+    file.rewind()?;
     zkcells_text::read_at_most(file, MAX_ACL_FILE_BYTES)
 }
 

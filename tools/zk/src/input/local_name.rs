@@ -19,7 +19,9 @@ pub(crate) fn check_local_name(name: &Path) -> Result<(), Error> {
     let why = if Path::new(first).exists() {
         return Ok(());
     } else if text.starts_with('~') {
-        "the shell has not expanded its ~; write $HOME"
+        "no shell has expanded its ~; write the whole path"
+    } else if text.starts_with('$') {
+        "no shell has expanded its $; write the whole path"
     } else if text.contains('\\') {
         "it looks like a path of Windows; write slashes"
     } else if is_remote(&text, has_more) {
@@ -34,12 +36,14 @@ pub(crate) fn check_local_name(name: &Path) -> Result<(), Error> {
 
 /// Whether `first` starts a URL, Solr's `zk:PATH`, a connect string, a name for `scp`, or a node without its slash.
 fn is_remote(first: &str, has_more: bool) -> bool {
-    let Some((before, _)) = first.split_once(':') else {
+    let Some((before, after)) = first.split_once(':') else {
         return has_more && first.eq_ignore_ascii_case("zk");
     };
     let last = first.rsplit(':').next().unwrap_or_default();
     // A time of day has fewer digits.
     let is_port = last.len() >= 4 && last.parse::<u16>().is_ok();
-    let is_host = before.chars().all(|c| c.is_ascii_alphabetic() || c == '.');
+    let is_time = before.ends_with(|c: char| c.is_ascii_digit())
+        && after.starts_with(|c: char| c.is_ascii_digit());
+    let is_host = !is_time && before.chars().all(|c| c.is_ascii_alphanumeric() || ".-".contains(c));
     (has_more && last.is_empty()) || is_port || is_host || before.contains('@')
 }

@@ -15,6 +15,8 @@ use rustix::termios::{
 static SAVED: Mutex<Option<(File, Termios)>> = Mutex::new(None);
 
 /// Opens the terminal, and turns its echo off until [`restore`] is called.
+///
+/// `rpassword` 8 would silently drop a pasted tab from the password, and leave the terminal raw after SIGTERM.
 #[cfg(unix)]
 pub(crate) fn open_without_echo() -> io::Result<File> {
     /// `_POSIX_VDISABLE`.

@@ -15,6 +15,7 @@ use zkcells_ops::{CheckOptions, Report, Target, Verdict, status};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::ensembles::ProbeArgs;
+use crate::input::local_name::check_local_name;
 use crate::options::CommonOptions;
 use crate::term::output::{print_error, table_with_header, with_causes};
 
@@ -106,7 +107,11 @@ impl CellsArgs {
 pub(super) async fn run(context: &mut Context, args: CellsArgs) -> Result<(), Stop> {
     if let Some(command) = args.command {
         let configuration = match args.file {
-            Some(file) => Cells::builder().config_file(file),
+            Some(file) => {
+                // The builder makes the name absolute, which would hide how it starts.
+                check_local_name(&file)?;
+                Cells::builder().config_file(file)
+            }
             None => Cells::builder(),
         };
         return match command {
