@@ -53,7 +53,7 @@
 //!
 //! | metric | labels | meaning |
 //! |---|---|---|
-//! | `zkcells_sessions_connected`, `zkcells_sessions_disconnected` | `cell` | gauges: sessions that are connected to a server, and sessions that are not, or that a dial has yet to open |
+//! | `zkcells_sessions_connected`, `zkcells_sessions_disconnected` | `cell` | gauges: sessions that are connected to a server, and sessions that are not, or that a dial has yet to open. After a failed dial, that lasts until a call dials the cell again |
 //! | `zkcells_sessions_opened_total`, `zkcells_sessions_expired_total` | `cell` | sessions that were opened, and that the servers have expired |
 //! | `zkcells_guards_lost_total` | `cell` | locks, leaderships, claims and other leases that were lost while they were held |
 //! | `zkcells_watches` | `cell` | gauge: active watches, tree watches included |

@@ -242,7 +242,7 @@ async fn with_unknown_leaders(conn: &dyn Conn, queue: Vec<Contender>) -> Vec<Con
     let Some(first) = queue.first() else { return queue };
     let dir = first.path.parent().filter(|dir| dir.name() == "candidates");
     let Some(election) = dir.and_then(|dir| dir.parent()) else { return queue };
-    // Candidates, too, ignore a directory that they may not read.
+    // The known candidates are worth reporting even if that directory may not be read.
     let mut unknown = contenders(conn, election).await.unwrap_or_default();
     unknown.retain(|one| one.layout.is_none());
     unknown.extend(queue);

@@ -39,8 +39,8 @@ use crate::model::{Acl, IntoPath, Result};
 /// its holder it is free within the session timeout and two server ticks.
 ///
 /// You can lock the node that you write, because the lock never changes or deletes data at its path. It creates a
-/// missing path, and [removes it](super#directories) after its last use unless it has data. Only the `locks` of
-/// `Layout::VitessTopo` is a container, which the servers delete with its data.
+/// missing path, and [removes it](super#directories) after its last use unless it has data. But the servers delete a
+/// container with its data: the `locks` of `Layout::VitessTopo`, or a path that Curator or zkcells 0.1.0 has created.
 ///
 /// The locks of Kazoo and Curator wait for this one, but their semaphores, such as `InterProcessSemaphoreMutex`, do not.
 /// Behind one of their locks, it fails until you choose [their layout](Self::with_layout).

@@ -62,7 +62,8 @@ const CELL_LEVEL: usize = 2;
 /// Only existing nodes are returned, even for a pattern without wildcards. `/zk/*` itself asks no cell. [`read`] also
 /// returns their data.
 ///
-/// Each component with a wildcard costs one or two round trips per cell for each 1,000 nodes that it lists.
+/// Each component with a wildcard costs one or two round trips per cell for each 1,000 nodes that it lists. If the
+/// last component has no wildcard, each candidate also takes a request, with 1,000 of them in a round trip.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

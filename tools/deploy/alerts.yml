@@ -134,6 +134,7 @@ groups:
   # For services that use the library, and for mirrors. Gateways have ZkcellsCellDown.
   - name: zkcells-clients
     rules:
+      # After a failed dial, this fires until a call dials the cell again.
       - alert: ZkcellsClientDisconnected
         expr: zkcells_sessions_disconnected{job!="zkcells"} > 0
         for: 2m

@@ -66,8 +66,8 @@ const OP: &str = "campaign";
 /// fails with `BadArguments`, and names the [layout](Self::with_layout) to use.
 ///
 /// Vitess's `ZElector` and [`Layout::Vitess`] queue in `<path>/candidates`, where other libraries do not look. All other
-/// layouts fail while that node has a contender. A candidate in `Layout::Vitess` fails at its turn if it can list a
-/// contender in `<path>`, but as the leader it does not notice a client of another library that arrives later.
+/// layouts fail while that node has a contender. A candidate in `Layout::Vitess` fails at its turn if `<path>` has a
+/// contender or may not be read, but as the leader it does not notice a client of another library that arrives later.
 ///
 /// # Schedule jobs as the leader
 ///

@@ -172,7 +172,8 @@ impl ScanOptions {
 ///
 /// The result is not a snapshot. Apart from one list of children for each level of the tree, its memory is bounded:
 /// for each level of a cell, it sends no further read once 8 to 12 MiB wait for the caller. Large nodes reach that at
-/// once, and the [reads in flight](crate::promises#load-on-servers) add to it.
+/// once, and the [reads in flight](crate::promises#load-on-servers) add to it. Those include the lists of a level of up to
+/// 32 nodes; long ones are dropped, and requested again in their turn.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

@@ -40,8 +40,9 @@ is an empty node, so it looks like a free lock.
 Unreadable subtrees are reported on stderr, and the exit code is 3.
 
 Holders come first, then waiters in queue order. Columns: state, host, process,
-creation time (by the server's clock), fencing token, library, node. If the host is
-unknown, that column shows the node's data or session.
+creation time (by the server's clock), fencing token, library, node, and the
+client's info if any has one. If the host is unknown, that column shows the node's
+data or session.
 
 For a barrier, the first line shows its state, and its members follow. For a work
 queue, it shows the number of items, and up to 1,000 claims follow. The claims of a
