@@ -100,30 +100,47 @@ impl NewAcls {
     /// # Errors
     ///
     /// The errors of [`below`](Self::below), and of [`Edits`]. `InvalidAcl` if a stated ACL lets no client create the
-    /// planned children, or if the plan writes to an existing node that has more readers than that ACL.
+    /// planned children.
     ///
     /// # Cancel safety
     ///
     /// It only reads.
     pub async fn apply(&self, conn: &dyn Conn, plan: &mut Plan) -> Result<()> {
-        // A transaction says of each node whether it is new.
-        if !self.stated.is_empty() && !plan.is_atomic() {
-            let checks = plan.cells().iter().map(|cell| self.check_existing(conn, &cell.edits));
-            try_join_all(checks.collect::<Vec<_>>()).await?;
-        }
         let cells = plan.edits_mut().filter(|edits| edits.has_create_without_acl());
         let cells: Vec<_> = cells.map(|edits| self.apply_to_cell(conn, edits)).collect();
         try_join_all(cells).await.map(drop)
     }
 
-    /// Fails if `edits` would show data to a client from which the stated ACL hides it.
-    async fn check_existing(&self, conn: &dyn Conn, edits: &Edits) -> Result<()> {
+    /// Checks that `plan` writes to no existing node that shows its data to more clients than the stated ACL does.
+    ///
+    /// Nodes whose ACL the plan replaces or lacks are not checked.
+    ///
+    /// # Errors
+    ///
+    /// `InvalidAcl` for such a node. Also the errors of [`Edits`], and of a cell that is unavailable.
+    ///
+    /// # Cancel safety
+    ///
+    /// It only reads.
+    pub async fn check_existing(&self, conn: &dyn Conn, plan: &Plan) -> Result<()> {
+        let cells = plan.cells().iter().filter(|_| !self.stated.is_empty());
+        let checks: Vec<_> = cells.map(|cell| self.check_cell(conn, &cell.edits)).collect();
+        try_join_all(checks).await.map(drop)
+    }
+
+    async fn check_cell(&self, conn: &dyn Conn, edits: &Edits) -> Result<()> {
+        let mut with_new_acl = HashSet::new();
+        for edit in edits.without_creates() {
+            if let Edit::SetAcl { before, .. } = edit? {
+                with_new_acl.insert(key_of(&before.path));
+            }
+        }
         let creators = self.stated.iter().filter(|entry| entry.scheme == "auth");
         let of_creator = creators.fold(Perms::NONE, |perms, entry| perms | entry.perms);
         let mut identities = None;
         for edit in edits.without_creates() {
             let Edit::Set { before, .. } = edit? else { continue };
-            if !reveals(&before.acl, &self.stated) {
+            if with_new_acl.contains(&key_of(&before.path)) || !reveals(&before.acl, &self.stated) {
                 continue;
             }
             let own = match &identities {

@@ -104,6 +104,12 @@ async fn a_stated_acl_keeps_data_out_of_an_existing_node_with_more_readers() {
             table.check((existing, writer, errors), (found, stored.trim()), (Some(code), data));
         }
     }
+    // The directory restricts this node itself, and a transaction says which nodes are new.
+    fleet.ok(&format!(
+        "{USERS}; zk rm --no-undo /zk/a/app/keys/key; zk create /zk/a/app/keys/key old
+        echo 'set /zk/a/app/keys/key other' | zk multi --acl auth::cdrwa -
+        echo 'key ip:127.0.0.1:cdrwa' > keys/zknode.acls; zk sync --acl auth::cdrwa dir:keys /zk/a/app/keys --yes"
+    ));
 }
 
 #[tokio::test(flavor = "multi_thread")]

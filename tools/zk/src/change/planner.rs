@@ -502,6 +502,10 @@ impl<'a> Planner<'a> {
         if !self.is_for_quotas {
             let mut rule = self.new_acls(context);
             rule.known = std::mem::take(&mut draft.parent_acls);
+            // In a transaction, the user has said of each node whether it is new.
+            if !draft.plan.is_atomic() {
+                rule.check_existing(&*self.conn, &draft.plan).await?;
+            }
             if let Err(mut err) = rule.apply(&*self.conn, &mut draft.plan).await {
                 name_source(&*self.conn, &mut err).await;
                 return Err(err.into());
