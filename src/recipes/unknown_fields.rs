@@ -30,6 +30,8 @@ const MAX_DEPTH: usize = 128;
 const MAX_TESTED_BYTES: usize = 256 << 20;
 /// How many elements are compared with one element of a set, to find the one from which it was decoded.
 const MAX_CANDIDATES: usize = 256;
+/// How many members of left-out objects are tested. Each test decodes the whole document.
+const MAX_TESTED_MEMBERS: usize = 64;
 /// A value that hardly any field accepts. A type that decodes with it in place of a field ignores that field.
 const MISFIT: &str = r#"[[{"":[null]}]]"#;
 
@@ -286,7 +288,7 @@ impl<'a> Json<'a> {
         Ok(())
     }
 
-    /// Returns those of `objects`, which are fields that this value lacks, below which the type ignores a member.
+    /// Returns those of `objects`, which are fields that this value lacks, below which the type may ignore a member.
     fn with_ignored_member(
         &self,
         objects: BTreeSet<(FieldId, &'a str)>,
@@ -299,7 +301,7 @@ impl<'a> Json<'a> {
             let object = Json::parse(text.as_bytes())?;
             for (keys, value) in object.descendants().filter(|(keys, _)| !keys.is_empty()) {
                 let member = (id, format!("{keys:?}"));
-                if !is_ignored.contains_key(&member) {
+                if !is_ignored.contains_key(&member) && is_ignored.len() < MAX_TESTED_MEMBERS {
                     let mut misfit = text.to_owned();
                     misfit.replace_range(
                         text.substr_range(value.text).ok_or(MergeError::Invalid)?,
@@ -309,7 +311,7 @@ impl<'a> Json<'a> {
                         self.write(&|other, it| (other == id && it == text).then_some(&misfit));
                     is_ignored.insert(member.clone(), is_same(&document)?);
                 }
-                if is_ignored[&member] {
+                if is_ignored.get(&member) != Some(&false) {
                     found.insert((id, text));
                     break;
                 }
@@ -559,11 +561,23 @@ fn origins<'j>(
                 let is_unique = counts[scalar] == 2;
                 having.get(scalar).into_iter().flatten().map(move |index| (*index, is_unique))
             });
-            let mut free = candidates.take(MAX_CANDIDATES).filter(|(index, _)| !is_taken[*index]);
-            let chosen = free.find(|(index, is_unique)| {
-                *is_unique || !must_agree || agree(element, &stored[*index])
-            });
-            if let Some((index, _)) = chosen {
+            let free = candidates.take(MAX_CANDIDATES).filter(|(index, _)| !is_taken[*index]);
+            let mut best: Option<(usize, usize)> = None;
+            for (index, is_unique) in free {
+                if must_agree && !is_unique && !agree(element, &stored[index]) {
+                    continue;
+                }
+                // A candidate also agrees by omitting a default, but then it has fewer of the keys.
+                let shared =
+                    element.keys().filter(|keys| stored[index].contains_key(*keys)).count();
+                if best.is_none_or(|(_, most)| shared > most) {
+                    best = Some((index, shared));
+                }
+                if is_unique || !must_agree || shared == element.len() {
+                    break;
+                }
+            }
+            if let Some((index, _)) = best {
                 is_taken[index] = true;
                 *origin = Some(index);
             }

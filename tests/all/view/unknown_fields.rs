@@ -407,3 +407,34 @@ async fn a_default_that_one_element_spells_out_does_not_attract_another() {
         assert!(servers.iter().all(|it| data.contains(&text(*it, spelled_out))), "{data}");
     }
 }
+
+#[tokio::test]
+async fn an_element_that_omits_a_default_keeps_its_own_fields() {
+    #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    struct Server {
+        name: String,
+        #[serde(default = "usual_port")]
+        port: u16,
+    }
+    fn usual_port() -> u16 {
+        80
+    }
+    let stored = r#"[{"name":"a","x":1},{"name":"a","port":2,"x":2},{"name":"b","port":2}]"#;
+    let expected =
+        r#"[{"name":"a","port":2,"x":2},{"name":"a","port":80,"x":1},{"name":"b","port":2}]"#;
+    assert_eq!(edited(stored, |_: &mut BTreeSet<Server>| {}).await.unwrap(), expected);
+}
+
+#[tokio::test]
+async fn a_large_map_that_the_type_never_writes_prevents_no_update() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Outer {
+        n: u32,
+        #[serde(default, skip_serializing)]
+        legacy: BTreeMap<String, String>,
+    }
+    let entries = (0..1000).map(|key| format!(r#""{key}":"{}""#, "v".repeat(300)));
+    let stored = format!(r#"{{"n":1,"legacy":{{{}}}}}"#, entries.collect::<Vec<_>>().join(","));
+    let result = edited(&stored, |outer: &mut Outer| outer.n = 2).await;
+    assert_eq!(result.map(|data| data.starts_with(r#"{"n":2,"#)), Ok(true));
+}
