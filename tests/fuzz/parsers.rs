@@ -213,8 +213,8 @@ fn service(input: &[u8]) -> Option<()> {
 }
 
 fn zoo_cfg(input: &[u8]) -> Option<()> {
-    // That key would open a file.
-    let text = text(input).filter(|it| !it.contains("File") && !it.contains('\\'))?;
+    // `dynamicConfigFile` would open a file, and with NUL, a CR changes whether it looks like UTF-16.
+    let text = text(input).filter(|it| !it.contains("File") && !it.contains(['\\', '\0']))?;
     let file = saved(input);
     let read = || zkcells_ops::ServerConfig::read(file.path()).ok().map(|it| format!("{it:?}"));
     let config = read();
