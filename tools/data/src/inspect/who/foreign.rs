@@ -4,7 +4,7 @@ use crate::inspect::recipes::{is_group, member_id};
 use zkcells::internal::NodeKind;
 use zkcells::internal::tree::{read_batch, read_entries};
 use zkcells::recipes::Owner;
-use zkcells::{Children, Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, ZkPath};
+use zkcells::{Children, Conn, ConnExt as _, Error, ErrorKind, Node, Read, ReadReply, ZkPath};
 
 use super::Holder;
 use crate::inspect::item::Item;
@@ -49,24 +49,26 @@ impl Foreign {
             return Foreign::of_shard_generation(conn, &path.child(name)).await;
         }
         if names.is_empty() {
-            let node = conn.get(path).await?;
-            // A free queue lock stores its last holder.
-            let is_blank =
-                node.data.is_empty() || NodeKind::of_data(&node.data) == Some(NodeKind::LastHolder);
-            return Ok(if node.stat.is_ephemeral() {
-                Foreign::Held(Holder::new(path.clone(), node))
-            } else if is_blank {
-                Foreign::Free("no holders and no queue".into())
-            } else {
-                Foreign::Unknown(
-                    "no known lock, election or barrier; the node has data, see zk cat",
-                )
-            });
+            return Ok(Foreign::of_leaf(path, conn.get(path).await?));
         }
         if is_vacant_election(conn, path, names).await? {
             return Ok(Foreign::Free("an election without a leader or candidates".into()));
         }
         ephemeral_children(conn, path, names).await.map(Foreign::of_members)
+    }
+
+    /// Describes the `node` at `path`, which has no children.
+    pub(super) fn of_leaf(path: &ZkPath, node: Node) -> Self {
+        // A free queue lock stores its last holder.
+        let is_blank =
+            node.data.is_empty() || NodeKind::of_data(&node.data) == Some(NodeKind::LastHolder);
+        if node.stat.is_ephemeral() {
+            Foreign::Held(Holder::new(path.clone(), node))
+        } else if is_blank {
+            Foreign::Free("no holders and no queue".into())
+        } else {
+            Foreign::Unknown("no known lock, election or barrier; the node has data, see zk cat")
+        }
     }
 
     /// Describes a shard lock whose record in `generation` lists no workers, or is damaged.

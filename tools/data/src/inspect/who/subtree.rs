@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use zkcells::internal::NodeKind;
 use zkcells::internal::tree::{ScanFilter, scan_all, scan_filtered};
 use zkcells::tree::{Entry, ScanOptions};
-use zkcells::{Cells, Conn, Error, ErrorKind, Node, ZkPath};
+use zkcells::{Cells, Conn, ConnExt as _, Error, ErrorKind, Node, ZkPath};
 
 use super::{Finding, Foreign, Holder, LAST_RUN, WorkQueue, find, find_in_search};
 
@@ -68,9 +68,10 @@ impl WhoReport {
         on_nodes: impl FnMut(usize) + Send,
     ) -> Result<WhoReport, Error> {
         let mut search = Search::run(conn, top, max_nodes, on_nodes).await;
-        let first = match search.take_plain_top(top) {
-            Some(members) => Ok(Finding::Other(Foreign::of_members(members))),
-            None => find(conn, top).await,
+        let first = match (search.take_plain_top(top), search.leaf_top.take()) {
+            (Some(members), _) => Ok(Finding::Other(Foreign::of_members(members))),
+            (None, Some(node)) => find_at_leaf(conn, top, node).await,
+            (None, None) => find(conn, top).await,
         };
         let Search { mut paths, members, mut failed, .. } = search;
         let first = match first {
@@ -136,6 +137,17 @@ impl WhoReport {
         }
         WhoReport { places, failed }
     }
+}
+
+/// Like [`find`], for a `node` without children that a search has read. Only its data can then show a recipe.
+async fn find_at_leaf(conn: &dyn Conn, path: &ZkPath, mut node: Node) -> Result<Finding, Error> {
+    if node.stat.data_bytes() > MAX_DATA_BYTES {
+        node = conn.get(path).await?;
+    }
+    if NodeKind::is_data_of_recipe(&node.data) || NodeKind::of_data(&node.data).is_some() {
+        return find(conn, path).await;
+    }
+    Ok(Finding::Other(Foreign::of_leaf(path, node)))
 }
 
 /// Whether `err` is about one descendant of `top`, so that the others can still be searched.
@@ -206,6 +218,8 @@ struct Search {
     failed: Vec<Error>,
     /// Whether the top is a directory with children, and no recipe by its data and their names.
     has_plain_top: bool,
+    /// The top, if it has no children. Large data is left out.
+    leaf_top: Option<Node>,
 }
 
 impl Search {
@@ -234,6 +248,9 @@ impl Search {
                     break;
                 }
                 match entry {
+                    Ok(entry) if entry.path == *top && entry.stat.num_children == 0 => {
+                        search.leaf_top = Some(Node { data: entry.data, stat: entry.stat });
+                    }
                     Ok(entry) => search.note(entry, &mut filter.listed.lock()),
                     Err(err) => search.fail(err),
                 }
@@ -320,9 +337,8 @@ mod tests {
     use std::sync::Arc;
 
     use zkcells::conn::plumbing::Op;
-    use zkcells::{
-        Acl, ConnExt as _, Intercept, MemoryConn, Mode, Pending, Perms, Read, Version, tree,
-    };
+    use zkcells::recipes::Barrier;
+    use zkcells::{Acl, Intercept, MemoryConn, Mode, Pending, Perms, Read, Version, tree};
 
     use super::*;
 
@@ -345,6 +361,36 @@ mod tests {
         let places: Vec<_> = report.places.iter().map(|(path, _)| path.as_str()).collect();
         assert_eq!(places, ["/a/locks/x"]);
         assert_eq!(report.failed.iter().map(Error::path).collect::<Vec<_>>(), ["/a/leader"]);
+    }
+
+    #[tokio::test]
+    async fn a_leaf_is_inspected_only_if_its_data_belongs_to_a_recipe() {
+        let conn = MemoryConn::new();
+        let large = "x".repeat(MAX_DATA_BYTES + 1);
+        let cyclic =
+            r#"{"parties": 2, "tolerate_failures": false, "generation": 0, "arrived": []}"#;
+        let large_cyclic = format!("{cyclic:5000}");
+        Barrier::new(conn.clone(), "/closed").set().await.unwrap();
+        let closed = conn.get("/closed").await.unwrap().data;
+        let plain = ["", "text", r#"{"port":1}"#, &large];
+        let of_recipes = [
+            NodeKind::GROUP_DATA,
+            r#"{"permits":2}"#,
+            cyclic,
+            &large_cyclic,
+            str::from_utf8(&closed).unwrap(),
+        ];
+        let spy = zkcells_testkit::Spy::new(conn.clone());
+        for data in plain.into_iter().chain(of_recipes) {
+            for mode in [Mode::PersistentSequential, Mode::EphemeralSequential] {
+                let (path, _) = conn.create("/leaf-", data.to_owned(), mode).await.unwrap();
+                let found = search(&spy, path.as_str()).await;
+                let requests = spy.take().len();
+                assert!(requests <= 4 || !plain.contains(&data), "{requests} for {data:.20}");
+                let inspected = WhoReport::at(&conn, &path).await.unwrap();
+                assert_eq!(format!("{found:?}"), format!("{inspected:?}"));
+            }
+        }
     }
 
     #[tokio::test]
