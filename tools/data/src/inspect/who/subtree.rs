@@ -383,7 +383,7 @@ mod tests {
         let spy = zkcells_testkit::Spy::new(conn.clone());
         for data in plain.into_iter().chain(of_recipes) {
             for mode in [Mode::PersistentSequential, Mode::EphemeralSequential] {
-                let (path, _) = conn.create("/leaf-", data.to_owned(), mode).await.unwrap();
+                let (path, _) = conn.create("/leaf-", data, mode).await.unwrap();
                 let found = search(&spy, path.as_str()).await;
                 let requests = spy.take().len();
                 assert!(requests <= 4 || !plain.contains(&data), "{requests} for {data:.20}");
