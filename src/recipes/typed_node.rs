@@ -83,7 +83,8 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 ///
 /// Keep the stored name when you rename a field: `#[serde(rename = "old")]`. With an `alias`, an older program adds the
 /// old name again, and the newer one then finds the field twice. A field with `skip_serializing` goes with the next
-/// write, unless it has unknown fields, accepts any JSON, or has more than 64 keys; then only [`set`](Self::set) removes it.
+/// write, unless it has unknown fields or accepts any JSON, or such fields have more than 64 keys in all. Then use
+/// [`set`](Self::set) to remove it.
 ///
 /// If an element with unknown fields vanishes while another appears in its array, or with one of its keys, the write fails with `BadData`, because
 /// the element may have been edited. Keep such elements in a map, whose keys identify them. It also fails if

@@ -30,6 +30,8 @@ const MAX_DEPTH: usize = 128;
 const MAX_TESTED_BYTES: usize = 256 << 20;
 /// How many elements are compared with one element of a set, to find the one from which it was decoded.
 const MAX_CANDIDATES: usize = 256;
+/// How often the search for forced matches is repeated. Each omitted default can need one more.
+const MAX_REPEATS: usize = 16;
 /// How many members of left-out objects are tested. Each test decodes the whole document.
 const MAX_TESTED_MEMBERS: usize = 64;
 /// A value that hardly any field accepts. A type that decodes with it in place of a field ignores that field.
@@ -375,9 +377,14 @@ impl<'a> Json<'a> {
         for candidate in candidates().filter(|_| !unnamed.is_empty()) {
             *twins.entry(candidate.content(Order::Ignored)).or_default() += 1;
         }
-        let origins = origins(unnamed.iter().map(|(_, value)| value), candidates());
-        for ((field, value), origin) in unnamed.into_iter().zip(origins) {
-            let member = origin.map(|origin| &mut members[added[origin]].1);
+        let origins = origins(candidates(), unnamed.iter().map(|(_, value)| value));
+        let member_of: HashMap<usize, usize> = origins
+            .into_iter()
+            .zip(&added)
+            .filter_map(|(origin, at)| Some((origin?, *at)))
+            .collect();
+        for (index, (field, value)) in unnamed.into_iter().enumerate() {
+            let member = member_of.get(&index).map(|at| &mut members[*at].1);
             let is_renamed = |member: &&mut Json<'_>| {
                 clashing.contains_key(&id_of(&field)) || member.shares_scalar(&value)
             };
@@ -519,6 +526,17 @@ fn field_ids(members: &[(String, Json<'_>)]) -> impl Fn(&UnknownField<'_>) -> Fi
     }
 }
 
+/// Which stored element an element may take as its origin.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pass {
+    /// The only one that agrees with it. Others can agree, too, by omitting a default, until they are taken.
+    Forced,
+    /// The first one that agrees. Equal elements have several.
+    Agreeing,
+    /// Any one with a common scalar. None agrees if the type has changed the spelling of another scalar.
+    Similar,
+}
+
 /// Returns for each of `elements` the index of the element of `stored` from which it was decoded.
 ///
 /// That is its own index, unless the type is a set, or sorts its elements.
@@ -528,8 +546,13 @@ fn origins<'j>(
 ) -> Vec<Option<usize>> {
     let elements: Vec<_> = elements.map(Json::scalars).collect();
     let stored: Vec<_> = stored.map(Json::scalars).collect();
-    let agree = |one: &Scalars<'_>, other: &Scalars<'_>| {
-        one.iter().all(|(keys, value)| other.get(keys).is_none_or(|other| other == value))
+    let written: HashSet<_> = elements.iter().flat_map(each_scalar).collect();
+    let agree = |element: &Scalars<'_>, origin: &Scalars<'_>| {
+        origin.iter().all(|(keys, values)| match element.get(keys) {
+            Some(own) => own == values,
+            // What another element has is neither unknown nor left out.
+            None => values.iter().all(|value| !written.contains(&(&keys[..], &**value))),
+        })
     };
     if elements.len() == stored.len()
         && elements.iter().zip(&stored).all(|(one, other)| agree(one, other))
@@ -547,8 +570,10 @@ fn origins<'j>(
     }
     let mut is_taken = vec![false; stored.len()];
     let mut origins = vec![None; elements.len()];
-    // No candidate agrees if the type has changed the spelling of a scalar. Such an element chooses last.
-    for must_agree in [true, false] {
+    let mut passes = vec![Pass::Similar, Pass::Agreeing, Pass::Forced];
+    let mut repeats = 0;
+    while let Some(pass) = passes.pop() {
+        let mut has_match = false;
         for (element, origin) in elements.iter().zip(&mut origins).filter(|(_, it)| it.is_none()) {
             let mut scalars: Vec<_> = each_scalar(element).collect();
             scalars.sort_by_cached_key(|scalar| counts[scalar]);
@@ -561,26 +586,21 @@ fn origins<'j>(
                 let is_unique = counts[scalar] == 2;
                 having.get(scalar).into_iter().flatten().map(move |index| (*index, is_unique))
             });
-            let free = candidates.take(MAX_CANDIDATES).filter(|(index, _)| !is_taken[*index]);
-            let mut best: Option<(usize, usize)> = None;
-            for (index, is_unique) in free {
-                if must_agree && !is_unique && !agree(element, &stored[index]) {
-                    continue;
-                }
-                // A candidate also agrees by omitting a default, but then it has fewer of the keys.
-                let shared =
-                    element.keys().filter(|keys| stored[index].contains_key(*keys)).count();
-                if best.is_none_or(|(_, most)| shared > most) {
-                    best = Some((index, shared));
-                }
-                if is_unique || !must_agree || shared == element.len() {
-                    break;
-                }
+            let mut fitting = candidates.take(MAX_CANDIDATES).filter(|(index, is_unique)| {
+                !is_taken[*index]
+                    && (*is_unique || pass == Pass::Similar || agree(element, &stored[*index]))
+            });
+            let Some((first, is_unique)) = fitting.next() else { continue };
+            if pass != Pass::Forced || is_unique || fitting.all(|(other, _)| other == first) {
+                is_taken[first] = true;
+                *origin = Some(first);
+                has_match = true;
             }
-            if let Some((index, _)) = best {
-                is_taken[index] = true;
-                *origin = Some(index);
-            }
+        }
+        // One match can force the next.
+        if pass == Pass::Forced && has_match && repeats < MAX_REPEATS {
+            repeats += 1;
+            passes.push(Pass::Forced);
         }
     }
     // The type has changed the spelling of the others.

@@ -438,3 +438,35 @@ async fn a_large_map_that_the_type_never_writes_prevents_no_update() {
     let result = edited(&stored, |outer: &mut Outer| outer.n = 2).await;
     assert_eq!(result.map(|data| data.starts_with(r#"{"n":2,"#)), Ok(true));
 }
+
+#[tokio::test]
+async fn a_set_keeps_its_unknown_fields_whichever_defaults_are_spelled_out() {
+    #[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Flags {
+        a: u8,
+        b: u8,
+        c: u8,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        d: Option<u8>,
+    }
+    let mut rng = fastrand::Rng::with_seed(1);
+    for _ in 0..100 {
+        // The bits of `x` are the values of the other fields.
+        let mut elements = Vec::new();
+        for x in rng.choose_multiple(0..16_u8, 8) {
+            let fields = [("a", x & 1), ("b", x >> 1 & 1), ("c", x >> 2 & 1)].into_iter();
+            let spelled = fields.filter(|(_, value)| *value == 1 || rng.bool());
+            let text: String = spelled.map(|(key, value)| format!(r#""{key}":{value},"#)).collect();
+            let option = if x >= 8 { r#""d":1,"# } else { "" };
+            elements.push(format!(r#"{{{text}{option}"x":{x}}}"#));
+        }
+        rng.shuffle(&mut elements);
+        let stored = format!("[{}]", elements.join(","));
+        let data = edited(&stored, |_: &mut BTreeSet<Flags>| {}).await.unwrap();
+        for it in serde_json::from_str::<Vec<BTreeMap<String, u8>>>(&data).unwrap() {
+            let bits = it["a"] + 2 * it["b"] + 4 * it["c"] + 8 * it.get("d").unwrap_or(&0);
+            assert_eq!(it["x"], bits, "{stored} has become {data}");
+        }
+    }
+}
