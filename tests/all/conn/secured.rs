@@ -24,8 +24,15 @@ impl Subject for Encrypted {
             let tls = Tls::default().with_ca(server.file("ca.pem"));
             let options = SessionOptions::default().with_tls(tls);
             let options = auth.into_iter().fold(options, SessionOptions::with_auth);
-            let conn = ZkConn::connect(&server.address.to_string(), options).await?;
-            Ok(Arc::new(conn) as Arc<dyn Conn>)
+            let address = server.address.to_string();
+            let mut conn = ZkConn::connect(&address, options.clone()).await;
+            // On a busy machine, the server may not complete a handshake within the deadline of one connect.
+            for _ in 0..10 {
+                if conn.as_ref().is_err_and(|err| err.kind() == ErrorKind::NotSent) {
+                    conn = ZkConn::connect(&address, options.clone()).await;
+                }
+            }
+            Ok(Arc::new(conn?) as Arc<dyn Conn>)
         })
     }
 
