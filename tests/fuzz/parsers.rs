@@ -8,8 +8,11 @@ use zkcells::naming::Service;
 use zkcells::wildcard::Pattern;
 use zkcells::{Acl, Auth, Cells, Hosts, MemoryEnsemble, ZkPath};
 use zkcells_change::fields::{self, FieldEdit, MissingFields};
+use zkcells_data::decode;
+use zkcells_data::offline::{History, OfflineConn, OfflineOptions, Point};
 use zkcells_text::accounts::{self, AccountKind};
-use zkcells_text::{TextReader, acl_lines, json, properties, quoting};
+use zkcells_text::{TextReader, acl_lines, file_names, json, properties, quoting};
+use zkcells_tls::Unlock;
 
 /// A parser, with valid input from which other input is derived.
 pub(crate) struct Parser {
@@ -27,7 +30,7 @@ const fn parser(
     Parser { name, sample, check }
 }
 
-pub(crate) const PARSERS: [Parser; 23] = [
+pub(crate) const PARSERS: [Parser; 30] = [
     parser("encoding", b"\xff\xfea\0\x3d\xd8\x00\xde\n\0", encoding),
     parser("properties", b"# c\na\\ b = c\\\n  d\ne:\\u00e9 \n", java_properties),
     parser("size", b"1.5 MiB", size),
@@ -67,7 +70,35 @@ pub(crate) const PARSERS: [Parser; 23] = [
         backup,
     ),
     parser("plan", include_bytes!("../releases/d117c6ca/stored/sync.plan"), plan),
+    parser("zip-name", b"./a/b.c/d", zip_name),
+    parser("point", b"2026-03-01 14:30:00+01:00", point),
+    parser("pem", CERTIFICATE, pem),
+    parser("node-data", b"/a/Shard|\x0a\x07\x0a\x03nyc\x10\x01\x38\x01", node_data),
+    parser("snapshot", SNAPSHOT.split_at(SNAPSHOT_CONTENT_BYTES).0, snapshot),
+    parser("log", LOG.split_at(LOG_START_BYTES).0, log),
+    parser("transaction", CREATE, transaction),
 ];
+
+/// A certificate whose key was not kept.
+const CERTIFICATE: &[u8] = b"-----BEGIN CERTIFICATE-----
+MIHUMIGHAhRPz/4fOqoe47+FHrt3Dkbk85l7MDAFBgMrZXAwDDEKMAgGA1UEAwwB
+YTAgFw0yNzAxMDgxNTA5NTBaGA8yMTI2MTIxNTE1MDk1MFowDDEKMAgGA1UEAwwB
+YTAqMAUGAytlcAMhAOD4iO02I6L4f2Fa8I3XonkItfC4JW3wkOxfatvb0zzmMAUG
+AytlcANBAHfAmRi1lZRMvNtwdj5FG6kdzAx1HpgJUC7/w7roTGiqN9/hY+o+5ghB
+y+r7n+Ose1FIDnh0YSrrSkE3GEtCuQc=
+-----END CERTIFICATE-----
+";
+
+const SNAPSHOT: &[u8] = include_bytes!("../../tools/tests/data/zookeeper/snapshot.0");
+/// The part of it before its first checksum.
+const SNAPSHOT_CONTENT_BYTES: usize = 411;
+const LOG: &[u8] = include_bytes!("../../tools/tests/data/zookeeper/log.1");
+const LOG_HEADER_BYTES: usize = 16;
+/// Its header and its first three records.
+const LOG_START_BYTES: usize = 239;
+/// The first transaction of a log, which creates `/a`: session, cxid, zxid, time, type, path, data, ACL, flag, sequence.
+const CREATE: &[u8] = b"\0\0\0\0\0\0\0\x01\0\0\0\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x01\0\0\0\x01\
+    \0\0\0\x02/a\0\0\0\x01b\0\0\0\x01\0\0\0\x1f\0\0\0\x05world\0\0\0\x06anyone\0\0\0\0\x01";
 
 fn text(input: &[u8]) -> Option<&str> {
     str::from_utf8(input).ok()
@@ -271,4 +302,80 @@ fn plan(input: &[u8]) -> Option<()> {
     let is_open = opens(input);
     assert_eq!(opens(text(input)?.replace('\n', "\r\n\n").as_bytes()), is_open);
     is_open.then_some(())
+}
+
+/// A name only loses its start. One from another tool cannot be a part of a directory copy.
+fn zip_name(input: &[u8]) -> Option<()> {
+    let name = text(input)?;
+    let relative = file_names::node_name(name).ok()??;
+    assert!(
+        name.strip_suffix(relative).is_some_and(|start| start.chars().all(|c| "./".contains(c)))
+    );
+    assert!(name.starts_with('/') || !relative.split('/').any(file_names::is_special));
+    let top = ZkPath::new("/top").expect("a path");
+    assert!(
+        top.join(relative).ok()?.components().eq(format!("top/{relative}").split_terminator('/'))
+    );
+    Some(())
+}
+
+/// Only a number is a zxid.
+fn point(input: &[u8]) -> Option<()> {
+    if let Point::Zxid(zxid) = text(input)?.parse().ok()? {
+        assert!(zxid >= 0 && !input.contains(&b':'));
+        assert_eq!(format!("{zxid:#x}").parse(), Ok(Point::Zxid(zxid)));
+    }
+    Some(())
+}
+
+fn pem(input: &[u8]) -> Option<()> {
+    let (provider, _) = zkcells_tls::algorithms(&[], &[]);
+    let opens = |text: &str| {
+        let unlock = Unlock { password: None, setting: "password" };
+        zkcells_tls::read_trust_store(saved(text.as_bytes()).path(), unlock, &provider).is_ok()
+    };
+    let text = text(input).filter(|it| !it.contains('\0'))?;
+    let is_open = opens(text);
+    assert_eq!(opens(&with_crlf(text)), is_open);
+    is_open.then_some(())
+}
+
+/// The input is a path, `|`, and the data. What is shown cannot steer a terminal.
+fn node_data(input: &[u8]) -> Option<()> {
+    let (path, data) = input.split_at(input.iter().position(|byte| *byte == b'|')?);
+    let decoded = decode::Decoded::new(&ZkPath::new(text(path)?).ok()?, data.get(1..)?);
+    assert!(!decoded.text().replace(['\n', '\t'], "").contains(decode::is_terminal_control));
+    assert!(!decoded.line(80).contains(decode::is_terminal_control));
+    (!decoded.formats.is_empty()).then_some(())
+}
+
+fn checksum(bytes: &[u8]) -> [u8; 8] {
+    u64::from(adler2::adler32_slice(bytes)).to_be_bytes()
+}
+
+/// The input gets its checksum, so that it reaches the tree. A snapshot that is cut short is refused.
+fn snapshot(input: &[u8]) -> Option<()> {
+    let opens = |bytes: &[u8]| OfflineConn::open(saved(bytes).path(), &OfflineOptions::default());
+    opens(&[input, &checksum(input), b"\0\0\0\x01/"].concat()).ok()?;
+    assert!(opens(input.get(..input.len() / 4)?).is_err());
+    Some(())
+}
+
+/// If the replay accepts a log, its history has the last transaction of the replay, and no error.
+fn log(input: &[u8]) -> Option<()> {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    for (name, bytes) in [("snapshot.0", SNAPSHOT), ("log.1", input)] {
+        std::fs::write(dir.path().join(name), bytes).expect("room for it");
+    }
+    let options = OfflineOptions::default();
+    let history: Result<Vec<_>, _> = History::open(&dir, &options).and_then(Iterator::collect);
+    let zxid = OfflineConn::open(&dir, &options).ok()?.zxid();
+    assert!(zxid == 0 || history.expect("a history").iter().any(|it| it.zxid == zxid));
+    Some(())
+}
+
+/// The input becomes the only record of a log, with its checksum.
+fn transaction(input: &[u8]) -> Option<()> {
+    let length = u32::try_from(input.len()).ok()?.to_be_bytes();
+    log(&[LOG.get(..LOG_HEADER_BYTES)?, &checksum(input), &length, input, b"B"].concat())
 }

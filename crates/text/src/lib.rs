@@ -6,6 +6,7 @@
 pub mod accounts;
 pub mod acl_lines;
 mod encoding;
+pub mod file_names;
 mod files;
 pub mod json;
 pub mod properties;

@@ -7,6 +7,7 @@ mod files;
 mod history;
 mod input;
 mod log;
+mod point;
 mod recovery;
 mod replay;
 mod snapshot;
@@ -20,44 +21,24 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::SystemTime;
 use std::{fmt, io, iter};
 
 use futures::{FutureExt as _, StreamExt as _};
 use zkcells::internal::tree::Scope;
 use zkcells::tree::{Entry, ScanOptions};
-use zkcells::{Error, ErrorKind, Stat, ZkPath};
+use zkcells::{Error, ErrorKind, ZkPath};
 
 pub use self::deletion::Deletion;
 pub use self::files::NumberedFile;
 pub use self::history::History;
 use self::input::{GZIP_MAGIC, SNAPPY_MAGIC, file_error};
 pub use self::log::{LoggedOp, Transaction};
+pub use self::point::Point;
 pub use self::recovery::Recovery;
 use self::snapshot::Snapshot;
 use self::store::{Meta, NodeId, ROOT, Store, Tree, UNKNOWN_ACL, UNREADABLE, nullable};
 use crate::archive::Archive;
 use crate::sources::{CaptureInfo, Consistency, Place, Source};
-
-/// A point in the history of an ensemble.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Point {
-    /// After the transaction with this id.
-    Zxid(i64),
-    /// After the transactions up to this time, by the leader's clock.
-    Time(SystemTime),
-}
-
-impl Point {
-    fn is_before(self, transaction: &Transaction) -> bool {
-        match self {
-            Point::Zxid(zxid) => zxid < transaction.zxid,
-            Point::Time(time) => {
-                time < Stat { mtime: transaction.time, ..Stat::default() }.modified()
-            }
-        }
-    }
-}
 
 /// How a data directory is read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

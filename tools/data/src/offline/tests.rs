@@ -1,7 +1,7 @@
 //! Tests with files that are made by hand. `tools/tests/all/data/directories.rs` reads real servers' files.
 
 use std::io::Write as _;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use proptest::prelude::*;

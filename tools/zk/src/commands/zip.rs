@@ -16,6 +16,7 @@ use zkcells_data::inspect::item::Item;
 use zkcells_data::sources::{
     Source as _, check_root_identity, root_identity, scope_without_reserved,
 };
+use zkcells_text::file_names::node_name;
 
 use super::backup::{Selection, select};
 use crate::change::data::{Put, PutRules, Puts};
@@ -23,7 +24,6 @@ use crate::change::{JsonArgs, NewAclArgs, PlanArgs, Planner};
 use crate::context::Context;
 use crate::exit::{FAILED, Stop};
 use crate::input::args::AlwaysRecursive;
-use crate::input::directory::is_special;
 use crate::input::location::Location;
 use crate::input::new_file::{NewFile, file_error};
 use crate::input::{address, target};
@@ -34,8 +34,6 @@ const OPEN_MODE: u32 = 0o644;
 const PROTECTED_MODE: u32 = 0o600;
 /// The comment that marks the file of a protected node. Mode 600 is not enough: other tools set it on any file.
 const PROTECTED_COMMENT: &str = "zkcells: protected node";
-/// The most levels of a name that `zk zip` has not written.
-const MAX_FOREIGN_LEVELS: usize = 1000;
 
 /// The arguments of `zk zip`.
 #[derive(Debug, clap::Args)]
@@ -208,32 +206,6 @@ pub(super) async fn unzip(context: &mut Context, args: UnzipArgs) -> Result<(), 
         puts.add(Put::new(path, data.into())).await;
     }
     puts.write(context).await
-}
-
-/// Returns the relative path of the node for the file `name`, or `None` for the metadata of macOS or Windows.
-///
-/// `zk zip` and Vitess start each name with a slash, so any other name is from a general archiver.
-fn node_name(name: &str) -> Result<Option<&str>, &'static str> {
-    if name.starts_with('/') {
-        return Ok(Some(name.trim_start_matches('/')));
-    }
-    let name = name.trim_start_matches("./");
-    let first = name.split('/').next().unwrap_or_default();
-    if name.contains('\\') {
-        Err("has a backslash, which Windows uses between names; make the archive with slashes")
-    } else if first.len() == 2 && first.ends_with(':') {
-        Err("starts with a drive; make the archive with relative names")
-    } else if name.split('/').any(is_special) {
-        Err("belongs to a directory copy; extract the archive, and use zk cp -r")
-    } else if name.split('/').count() > MAX_FOREIGN_LEVELS {
-        Err("has more than 1000 levels; use a shorter name")
-    } else {
-        let last = name.rsplit('/').next().unwrap_or_default();
-        let is_metadata = first == "__MACOSX"
-            || last.starts_with("._")
-            || matches!(last, ".DS_Store" | "Thumbs.db");
-        Ok((!is_metadata).then_some(name))
-    }
 }
 
 /// Returns the path and the data of a file in `archive`, or `None` for a directory.

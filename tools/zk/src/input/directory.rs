@@ -22,20 +22,15 @@ use zkcells::tree::{Entry, ScanOptions, depth_first};
 use zkcells::{Acl, Cells, Error, ErrorKind, Stat, ZkPath, null};
 use zkcells_change::openness::is_open;
 use zkcells_data::sources::{EntryStream, Source};
+use zkcells_text::file_names::{ACL_FILE, CELLS_DIRECTORY, DATA_FILE, is_special};
 use zkcells_text::{TextReader, acl_lines};
 
 use super::new_file::{self, Readers, file_error};
 use crate::context::Context;
 use crate::sys::directory::{FoldedNames, OpenDirectory, is_in_the_way, is_plain_name, open_plain};
 
-/// The file with the data of the node that its directory stands for.
-const DATA_FILE: &str = "zknode.data";
-/// The file with lines of the form `PATH ENTRIES`. Each states the ACL of a subtree.
-const ACL_FILE: &str = "zknode.acls";
-/// The size limit of that file: ten million lines, more than a server has nodes.
+/// The size limit of `zknode.acls`: ten million lines, more than a server has nodes.
 const MAX_ACL_FILE_BYTES: u64 = 1 << 30;
-/// The directory with a tree for each cell, whose files replace the common ones.
-const CELLS_DIRECTORY: &str = "zknode.cells";
 /// The link to the current files of a mounted ConfigMap or Secret. The visible names are links through it.
 const VOLUME_LINK: &str = "..data";
 /// More symbolic links than any system follows in one path.
@@ -49,11 +44,6 @@ type StatedAcls = HashMap<ZkPath, Vec<Acl>>;
 
 pub(crate) fn is_git(name: &str) -> bool {
     name.eq_ignore_ascii_case(".git")
-}
-
-/// Whether a file of this name is no node, but describes the tree.
-pub(crate) fn is_special(name: &str) -> bool {
-    [DATA_FILE, ACL_FILE, CELLS_DIRECTORY].iter().any(|special| name.eq_ignore_ascii_case(special))
 }
 
 /// A directory or a single file as a [`Source`]. It is listed once, and files are read when they are needed.
