@@ -173,6 +173,7 @@ mod fence;
 mod group;
 pub(crate) mod inspect;
 mod lock;
+mod origins;
 mod pid_node;
 mod queue;
 mod queue_lock;

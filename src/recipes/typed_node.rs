@@ -86,9 +86,10 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 /// write, unless it has unknown fields or accepts any JSON, or such fields have more than 64 keys in all. Then use
 /// [`set`](Self::set) to remove it.
 ///
-/// If an element with unknown fields vanishes while another appears in its array, or with one of its keys, the write fails with `BadData`, because
-/// the element may have been edited. Keep such elements in a map, whose keys identify them. It also fails if
-/// `T` spells the stored keys of a map differently, and so cannot tell which entry has the unknown fields.
+/// If an element with unknown fields vanishes while another appears in its array, or with one of its keys, the write
+/// fails with `BadData`, because the element may have been edited. Keep such elements in a map, whose keys identify them.
+/// It also fails if `T` spells the stored keys of a map or the elements of a set differently, and so cannot tell which
+/// of them has the unknown fields, or if it would have to decode more than 256 MiB to find them.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

@@ -22,16 +22,17 @@ use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 use zkcells_text::json::Members;
 
+use super::origins::{Scalars, Sequence, each_scalar, origins};
 use crate::model::{Error, ErrorKind, ZkPath};
 
 /// The depth below which values count as text. Serde decodes no deeper, except into a `RawValue`.
 const MAX_DEPTH: usize = 128;
 /// How many bytes may be decoded to tell unknown fields from other spellings of known ones.
 const MAX_TESTED_BYTES: usize = 256 << 20;
-/// How many elements are compared with one element of a set, to find the one from which it was decoded.
-const MAX_CANDIDATES: usize = 256;
-/// How often the search for forced matches is repeated. Each omitted default can need one more.
-const MAX_REPEATS: usize = 16;
+/// How many of them may go to telling apart the fields with one key, of which only some may be known.
+const MAX_SPLIT_BYTES: usize = 1 << 20;
+/// How many levels of arrays are tested for their order. Each can double the size of the test.
+const MAX_ARRAY_LEVELS: usize = 4;
 /// How many members of left-out objects are tested. Each test decodes the whole document.
 const MAX_TESTED_MEMBERS: usize = 64;
 /// A value that hardly any field accepts. A type that decodes with it in place of a field ignores that field.
@@ -51,6 +52,11 @@ enum MergeError {
         "too many keys are spelled otherwise than this type writes them; rewrite the value with set"
     )]
     TooManySpellings,
+    #[error(
+        "the elements of a set have fields that this type does not know, and cannot be told apart as they are \
+         spelled; add the fields to the type, or rewrite the value with set"
+    )]
+    Ambiguous,
 }
 
 /// Returns the JSON `new` with the unknown fields of `stored`, or a `BadData` error of `op` on `path`.
@@ -78,8 +84,15 @@ fn merge<T: Serialize + DeserializeOwned>(
         return Ok(new.to_vec());
     }
     let mut old = Json::parse(old)?;
-    old.learn_unknown(Json::parse(stored)?);
+    let stored = Json::parse(stored)?;
+    if let Some(repeated) = rewritten::<T>(&stored.with_repeats(MAX_ARRAY_LEVELS)) {
+        old.learn_sequences(&Json::parse(&repeated)?, MAX_ARRAY_LEVELS);
+    }
+    old.learn_unknown(stored);
     old.drop_known::<T>(true)?;
+    if old.descendants().any(|(_, it)| it.has_guessed_origin && it.has_unknown()) {
+        return Err(MergeError::Ambiguous);
+    }
     if !old.has_unknown() {
         return Ok(new.to_vec());
     }
@@ -91,10 +104,19 @@ fn merge<T: Serialize + DeserializeOwned>(
     Ok(new.write(&|_, value| Some(value)).into_bytes())
 }
 
+/// Returns the JSON of the `T` that `text` decodes to.
+fn rewritten<T: Serialize + DeserializeOwned>(text: &str) -> Option<Vec<u8>> {
+    serde_json::to_vec(&serde_json::from_str::<T>(text).ok()?).ok()
+}
+
 /// A JSON value with its text.
 struct Json<'a> {
     text: &'a str,
     kind: Kind<'a>,
+    /// How the type treats this value, if it is an array.
+    sequence: Sequence,
+    /// Whether it is an element that may have been decoded from another one than it has learned from.
+    has_guessed_origin: bool,
 }
 
 enum Kind<'a> {
@@ -115,8 +137,9 @@ struct UnknownField<'a> {
     is_left_out: bool,
 }
 
-/// Identifies the fields with one key in the objects with the same known keys, which the type treats alike.
-type FieldId = u64;
+/// Identifies the fields with one key in the objects with the same known keys, which the type usually treats alike. The
+/// second number tells some of them apart.
+type FieldId = (u64, u64);
 
 /// The fields that change what a document decodes to, each with the key of which it is an alias, if serde names that.
 type Clashes = HashMap<FieldId, Option<String>>;
@@ -148,7 +171,7 @@ impl<'a> Json<'a> {
             Some(b'{') if depth < MAX_DEPTH => {
                 // A key may be no Unicode.
                 let Ok(Members::<String>(members)) = serde_json::from_str(text) else {
-                    return Ok(Json { text, kind: Kind::Scalar });
+                    return Ok(Json::new(text, Kind::Scalar));
                 };
                 let members =
                     members.into_iter().map(|(key, raw)| Ok((key, Json::of(raw, depth + 1)?)));
@@ -160,7 +183,56 @@ impl<'a> Json<'a> {
             }
             _ => Kind::Scalar,
         };
-        Ok(Json { text, kind })
+        Ok(Json::new(text, kind))
+    }
+
+    fn new(text: &'a str, kind: Kind<'a>) -> Self {
+        Json { text, kind, sequence: Sequence::Unknown, has_guessed_origin: false }
+    }
+
+    /// Returns the text of the value, in which the arrays of the first `levels` end with their first element again.
+    fn with_repeats(&self, levels: usize) -> String {
+        match &self.kind {
+            Kind::Array(elements) if levels > 0 && self.has_object() => {
+                let mut texts: Vec<_> =
+                    elements.iter().map(|it| it.with_repeats(levels - 1)).collect();
+                texts.extend(texts.first().filter(|_| texts.len() > 1).cloned());
+                format!("[{}]", texts.join(","))
+            }
+            Kind::Object { members, .. } => {
+                let texts =
+                    members.iter().map(|(key, value)| member(key, &value.with_repeats(levels)));
+                format!("{{{}}}", texts.collect::<Vec<_>>().join(","))
+            }
+            _ => self.text.to_owned(),
+        }
+    }
+
+    /// Records which arrays are lists. `repeated` is what the type has made of [`with_repeats`](Self::with_repeats).
+    fn learn_sequences(&mut self, repeated: &Json<'_>, levels: usize) {
+        match (&mut self.kind, &repeated.kind) {
+            (Kind::Array(elements), Kind::Array(repeated)) if levels > 0 => {
+                // A set drops the repeat, and a sorted list moves it.
+                let content = |it: &Json<'_>| it.content(Order::Ignored);
+                let has_repeat = repeated.len() == elements.len() + 1
+                    && repeated.first().map(content) == repeated.last().map(content);
+                if has_repeat || elements.len() == 1 {
+                    self.sequence = Sequence::List;
+                    for (element, repeated) in elements.iter_mut().zip(repeated) {
+                        element.learn_sequences(repeated, levels - 1);
+                    }
+                } else {
+                    self.sequence = Sequence::Set;
+                }
+            }
+            (Kind::Object { members, .. }, Kind::Object { members: repeated, .. }) => {
+                let repeated: HashMap<_, _> = repeated.iter().map(|(key, it)| (key, it)).collect();
+                for (key, value) in members {
+                    repeated.get(key).inspect(|it| value.learn_sequences(it, levels));
+                }
+            }
+            _ => {}
+        }
     }
 
     fn children(&self) -> impl Iterator<Item = &Json<'a>> {
@@ -208,10 +280,15 @@ impl<'a> Json<'a> {
                 }
             }
             (Kind::Array(elements), Kind::Array(stored)) if stored.iter().any(Json::has_object) => {
-                let origins = origins(elements.iter(), stored.iter());
+                let origins = origins(
+                    elements.iter().map(Json::scalars),
+                    stored.iter().map(Json::scalars),
+                    self.sequence,
+                );
                 let mut stored: Vec<_> = stored.into_iter().map(Some).collect();
                 for (element, origin) in elements.iter_mut().zip(origins) {
-                    if let Some(stored) = origin.and_then(|index| stored.get_mut(index)?.take()) {
+                    element.has_guessed_origin = origin.is_some_and(|it| it.is_guess);
+                    if let Some(stored) = origin.and_then(|it| stored.get_mut(it.index)?.take()) {
                         element.learn_unknown(stored);
                     }
                 }
@@ -225,10 +302,8 @@ impl<'a> Json<'a> {
         &mut self,
         is_old: bool,
     ) -> Result<(), MergeError> {
-        let decoded = |text: &str| {
-            let written = serde_json::to_vec(&serde_json::from_str::<T>(text).ok()?).ok()?;
-            Some(Json::parse(&written).ok()?.content(Order::Ignored))
-        };
+        let decoded =
+            |text: &str| Some(Json::parse(&rewritten::<T>(text)?).ok()?.content(Order::Ignored));
         let mut ids = Vec::new();
         let mut left_out = HashSet::new();
         self.retain_unknown(&mut |id, field| {
@@ -254,8 +329,9 @@ impl<'a> Json<'a> {
         let mut ignored: HashSet<FieldId> = HashSet::new();
         let mut clashing = Clashes::new();
         // A struct's own field is no other spelling of a member.
-        let mut own_fields = HashSet::new();
+        let mut own_fields: HashSet<FieldId> = HashSet::new();
         let mut untested = vec![&ids[..]];
+        let mut split_bytes = 0;
         while let Some(part) = untested.pop().filter(|part| !part.is_empty()) {
             let is_written = |id| ignored.contains(&id) || part.binary_search(&id).is_ok();
             let misfit = |id, text| if left_out.contains(&id) { text } else { MISFIT };
@@ -263,12 +339,16 @@ impl<'a> Json<'a> {
             let fits = is_same(&with_fields)?;
             if fits && is_same(&self.write(&|id, text| is_written(id).then(|| misfit(id, text))))? {
                 ignored.extend(part);
-            } else if part.len() > 1 {
-                untested.extend(<[_; 2]>::from(part.split_at(part.len() / 2)));
+            } else if let Some(halves) = split_between_fields(part) {
+                untested.extend(halves);
             } else if !fits {
-                clashing.insert(part[0], duplicate_field::<T>(&with_fields));
+                let alias_of = duplicate_field::<T>(&with_fields);
+                clashing.extend(part.iter().map(|id| (*id, alias_of.clone())));
+            } else if part.len() > 1 && split_bytes < MAX_SPLIT_BYTES {
+                split_bytes += with_fields.len();
+                untested.extend(<[_; 2]>::from(part.split_at(part.len() / 2)));
             } else if duplicate_field::<T>(&self.write_twice(part[0])).is_some() {
-                own_fields.insert(part[0]);
+                own_fields.extend(part);
             }
         }
         if self.follow_renames(&(&ignored | &own_fields), &clashing)? {
@@ -277,7 +357,7 @@ impl<'a> Json<'a> {
         let mut objects = BTreeSet::new();
         self.retain_unknown(&mut |id, field| {
             let is_read = !ignored.contains(&id) && !clashing.contains_key(&id);
-            if is_old && is_read && field.text.starts_with('{') {
+            if is_old && is_read && field.text.starts_with(['{', '[']) {
                 objects.insert((id, field.text));
             }
             true
@@ -297,12 +377,12 @@ impl<'a> Json<'a> {
         is_same: &mut dyn FnMut(&str) -> Result<bool, MergeError>,
     ) -> Result<BTreeSet<(FieldId, &'a str)>, MergeError> {
         // The objects of one field share the test of each member.
-        let mut is_ignored: HashMap<(FieldId, String), bool> = HashMap::new();
+        let mut is_ignored: HashMap<(u64, String), bool> = HashMap::new();
         let mut found = BTreeSet::new();
         for (id, text) in objects {
             let object = Json::parse(text.as_bytes())?;
             for (keys, value) in object.descendants().filter(|(keys, _)| !keys.is_empty()) {
-                let member = (id, format!("{keys:?}"));
+                let member = (id.0, format!("{keys:?}"));
                 if !is_ignored.contains_key(&member) && is_ignored.len() < MAX_TESTED_MEMBERS {
                     let mut misfit = text.to_owned();
                     misfit.replace_range(
@@ -377,11 +457,15 @@ impl<'a> Json<'a> {
         for candidate in candidates().filter(|_| !unnamed.is_empty()) {
             *twins.entry(candidate.content(Order::Ignored)).or_default() += 1;
         }
-        let origins = origins(candidates(), unnamed.iter().map(|(_, value)| value));
+        let origins = origins(
+            candidates().map(Json::scalars),
+            unnamed.iter().map(|(_, value)| value.scalars()),
+            Sequence::Unknown,
+        );
         let member_of: HashMap<usize, usize> = origins
             .into_iter()
             .zip(&added)
-            .filter_map(|(origin, at)| Some((origin?, *at)))
+            .filter_map(|(origin, at)| Some((origin?.index, *at)))
             .collect();
         for (index, (field, value)) in unnamed.into_iter().enumerate() {
             let member = member_of.get(&index).map(|at| &mut members[*at].1);
@@ -498,12 +582,6 @@ impl<'a> Json<'a> {
     }
 }
 
-type Scalars<'a> = BTreeMap<Vec<&'a str>, BTreeSet<String>>;
-
-fn each_scalar<'s>(scalars: &'s Scalars<'_>) -> impl Iterator<Item = (&'s [&'s str], &'s str)> {
-    scalars.iter().flat_map(|(keys, values)| values.iter().map(|value| (&keys[..], &**value)))
-}
-
 /// Returns the field of `T` that `text` has twice.
 fn duplicate_field<T: DeserializeOwned>(text: &str) -> Option<String> {
     let message = serde_json::from_str::<T>(text).err()?.to_string();
@@ -520,92 +598,19 @@ fn field_ids(members: &[(String, Json<'_>)]) -> impl Fn(&UnknownField<'_>) -> Fi
     members.iter().for_each(|(key, _)| key.hash(&mut shape));
     move |field| {
         // Options that a type leaves out give its objects many shapes, which would each need a test.
-        let mut id = if field.text == "null" { DefaultHasher::new() } else { shape.clone() };
-        field.key.hash(&mut id);
-        id.finish()
+        let mut coarse = if field.text == "null" { DefaultHasher::new() } else { shape.clone() };
+        field.key.hash(&mut coarse);
+        let mut fine = shape.clone();
+        field.text.hash(&mut fine);
+        (coarse.finish(), fine.finish())
     }
 }
 
-/// Which stored element an element may take as its origin.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Pass {
-    /// The only one that agrees with it. Others can agree, too, by omitting a default, until they are taken.
-    Forced,
-    /// The first one that agrees. Equal elements have several.
-    Agreeing,
-    /// Any one with a common scalar. None agrees if the type has changed the spelling of another scalar.
-    Similar,
-}
-
-/// Returns for each of `elements` the index of the element of `stored` from which it was decoded.
-///
-/// That is its own index, unless the type is a set, or sorts its elements.
-fn origins<'j>(
-    elements: impl Iterator<Item = &'j Json<'j>>,
-    stored: impl Iterator<Item = &'j Json<'j>>,
-) -> Vec<Option<usize>> {
-    let elements: Vec<_> = elements.map(Json::scalars).collect();
-    let stored: Vec<_> = stored.map(Json::scalars).collect();
-    let written: HashSet<_> = elements.iter().flat_map(each_scalar).collect();
-    let agree = |element: &Scalars<'_>, origin: &Scalars<'_>| {
-        origin.iter().all(|(keys, values)| match element.get(keys) {
-            Some(own) => own == values,
-            // What another element has is neither unknown nor left out.
-            None => values.iter().all(|value| !written.contains(&(&keys[..], &**value))),
-        })
-    };
-    if elements.len() == stored.len()
-        && elements.iter().zip(&stored).all(|(one, other)| agree(one, other))
-    {
-        return (0..elements.len()).map(Some).collect();
-    }
-    let mut having: HashMap<_, VecDeque<usize>> = HashMap::new();
-    for (index, scalars) in stored.iter().enumerate() {
-        each_scalar(scalars).for_each(|scalar| having.entry(scalar).or_default().push_back(index));
-    }
-    // Both sides count, because a default that only one stored element spells out is common among the others.
-    let mut counts: HashMap<_, usize> = HashMap::new();
-    for scalar in elements.iter().chain(&stored).flat_map(each_scalar) {
-        *counts.entry(scalar).or_default() += 1;
-    }
-    let mut is_taken = vec![false; stored.len()];
-    let mut origins = vec![None; elements.len()];
-    let mut passes = vec![Pass::Similar, Pass::Agreeing, Pass::Forced];
-    let mut repeats = 0;
-    while let Some(pass) = passes.pop() {
-        let mut has_match = false;
-        for (element, origin) in elements.iter().zip(&mut origins).filter(|(_, it)| it.is_none()) {
-            let mut scalars: Vec<_> = each_scalar(element).collect();
-            scalars.sort_by_cached_key(|scalar| counts[scalar]);
-            for scalar in &scalars {
-                let Some(candidates) = having.get_mut(scalar) else { continue };
-                while candidates.pop_front_if(|index| is_taken[*index]).is_some() {}
-            }
-            let candidates = scalars.iter().flat_map(|scalar| {
-                // Only the element and one candidate have this scalar.
-                let is_unique = counts[scalar] == 2;
-                having.get(scalar).into_iter().flatten().map(move |index| (*index, is_unique))
-            });
-            let mut fitting = candidates.take(MAX_CANDIDATES).filter(|(index, is_unique)| {
-                !is_taken[*index]
-                    && (*is_unique || pass == Pass::Similar || agree(element, &stored[*index]))
-            });
-            let Some((first, is_unique)) = fitting.next() else { continue };
-            if pass != Pass::Forced || is_unique || fitting.all(|(other, _)| other == first) {
-                is_taken[first] = true;
-                *origin = Some(first);
-                has_match = true;
-            }
-        }
-        // One match can force the next.
-        if pass == Pass::Forced && has_match && repeats < MAX_REPEATS {
-            repeats += 1;
-            passes.push(Pass::Forced);
-        }
-    }
-    // The type has changed the spelling of the others.
-    let mut rest = (0..stored.len()).filter(|index| !is_taken[*index]);
-    origins.into_iter().map(|origin| origin.or_else(|| rest.next())).collect()
+/// Halves the sorted `ids` between two first numbers, unless they have only one.
+fn split_between_fields(ids: &[FieldId]) -> Option<[&[FieldId]; 2]> {
+    let fields: Vec<_> = ids.chunk_by(|one, other| one.0 == other.0).map(<[_]>::len).collect();
+    let middle = fields.iter().take(fields.len() / 2).sum();
+    (middle > 0).then(|| ids.split_at(middle).into())
 }
 
 /// The elements of arrays that have no counterpart so far, each with the number of its array.

@@ -470,3 +470,88 @@ async fn a_set_keeps_its_unknown_fields_whichever_defaults_are_spelled_out() {
         }
     }
 }
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct Peer {
+    #[serde(alias = "address")]
+    ip: std::net::IpAddr,
+    #[serde(default)]
+    weight: u32,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    racks: Vec<u8>,
+}
+
+#[tokio::test]
+async fn the_elements_of_a_list_keep_their_fields_however_they_are_spelled() {
+    for (stored, expected) in [
+        (
+            r#"[{"ip":"FD00::1","x":1},{"ip":"FD00::2","weight":0}]"#,
+            r#"[{"ip":"fd00::1","weight":0,"x":1},{"ip":"fd00::2","weight":0}]"#,
+        ),
+        (
+            r#"[{"ip":"::A","x":1},{"ip":"::a","x":2}]"#,
+            r#"[{"ip":"::a","weight":0,"x":1},{"ip":"::a","weight":0,"x":2}]"#,
+        ),
+        (
+            r#"[{"address":"::2","x":2},{"address":"::1","x":1}]"#,
+            r#"[{"ip":"::2","weight":0,"x":2},{"ip":"::1","weight":0,"x":1}]"#,
+        ),
+    ] {
+        assert_eq!(edited(stored, |_: &mut Vec<Peer>| {}).await.as_deref(), Ok(expected));
+    }
+}
+
+#[tokio::test]
+async fn a_set_whose_elements_cannot_be_told_apart_refuses_to_guess() {
+    for [first, second] in [
+        [r#""address":"::2""#, r#""address":"::1""#],
+        [r#""ip":"::B""#, r#""ip":"::A""#],
+        [r#""ip":"::B","weight":0"#, r#""ip":"::A","weight":0"#],
+        [r#""ip":"::1","racks":[2,1]"#, r#""ip":"::1","racks":[1,2]"#],
+    ] {
+        let stored = format!(r#"[{{{first},"x":2}},{{{second},"x":1}}]"#);
+        let result = edited(&stored, |_: &mut BTreeSet<Peer>| {}).await;
+        assert_eq!(result, Err(ErrorKind::BadData), "{stored}");
+        let known = format!("[{{{first}}},{{{second}}}]");
+        assert!(edited(&known, |_: &mut BTreeSet<Peer>| {}).await.is_ok(), "{known}");
+    }
+}
+
+#[tokio::test]
+async fn a_field_stays_although_a_similar_type_knows_its_key() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Pool {
+        name: String,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        tags: Vec<String>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        size: Option<u32>,
+    }
+    let stored = r#"[{"name":"a","tags":["x"]},{"name":"p","tags":[]}]"#;
+    let result = edited(stored, |_: &mut (Host, Pool)| {}).await;
+    assert_eq!(result.unwrap(), r#"[{"name":"a","tags":["x"]},{"name":"p"}]"#);
+    let stored = r#"[{"workers":1,"size":null},{"name":"p","size":null}]"#;
+    let result = edited(stored, |_: &mut (Config, Pool)| {}).await;
+    assert_eq!(result.unwrap(), r#"[{"workers":1,"size":null},{"name":"p"}]"#);
+}
+
+#[tokio::test]
+async fn an_array_that_the_type_leaves_out_keeps_its_unknown_fields() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Outer {
+        n: u32,
+        #[serde(default = "usual", skip_serializing_if = "is_usual")]
+        hosts: Vec<Host>,
+    }
+    fn usual() -> Vec<Host> {
+        vec![host("a")]
+    }
+    fn is_usual(hosts: &[Host]) -> bool {
+        hosts == usual()
+    }
+    let stored = r#"{"n":1,"hosts":[{"name":"a","x":1}]}"#;
+    let result = edited(stored, |outer: &mut Outer| outer.n = 2).await;
+    assert_eq!(result.unwrap(), r#"{"n":2,"hosts":[{"name":"a","x":1}]}"#);
+    let result = edited(stored, |outer: &mut Outer| outer.hosts.push(host("b"))).await;
+    assert_eq!(result.unwrap(), r#"{"n":1,"hosts":[{"name":"a","x":1},{"name":"b"}]}"#);
+}
