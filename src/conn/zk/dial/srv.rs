@@ -7,6 +7,7 @@ use hickory_resolver::TokioResolver;
 use hickory_resolver::config::{NameServerConfig, ResolveHosts, ResolverConfig};
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError};
+use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::RData;
 use tokio::time::timeout;
 
@@ -53,10 +54,14 @@ pub(super) async fn addresses(
         return Ok(None);
     };
     let lookup = async { resolver(Some(dns_server))?.lookup_ip(format!("{host}.")).await };
+    let temporary = |err| LookupError { why: explain(&err), keeps_previous: true };
     match timeout(LOOKUP_TIMEOUT, lookup).await.unwrap_or(Err(NetError::Timeout)) {
         Ok(found) => Ok(Some(found.iter().map(|ip| SocketAddr::new(ip, port)).collect())),
+        Err(err @ NetError::Dns(DnsError::ResponseCode(ResponseCode::ServFail))) => {
+            Err(temporary(err))
+        }
         Err(NetError::Dns(_)) => Ok(None),
-        Err(err) => Err(LookupError { why: explain(&err), keeps_previous: true }),
+        Err(err) => Err(temporary(err)),
     }
 }
 
@@ -82,5 +87,33 @@ fn explain(err: &NetError) -> String {
         NetError::Timeout | NetError::NoConnections => "the DNS server does not respond".into(),
         NetError::Dns(DnsError::ResponseCode(code)) => format!("the DNS server replied: {code}"),
         err => format!("the DNS lookup failed: {err}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::UdpSocket;
+
+    use super::*;
+
+    /// Answers each query with the response code `code`.
+    async fn answer(socket: &UdpSocket, code: u8) {
+        let mut message = [0; 512];
+        while let Ok((length, client)) = socket.recv_from(&mut message).await {
+            message[2] |= 0x80;
+            message[3] = code;
+            socket.send_to(&message[..length], client).await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn a_failing_server_does_not_deny_a_host() {
+        const SERVER_FAILURE: u8 = 2;
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let result = tokio::select! {
+            () = answer(&socket, SERVER_FAILURE) => panic!("the socket has failed"),
+            result = addresses("db.example:1", socket.local_addr().unwrap()) => result,
+        };
+        assert!(result.is_err_and(|err| err.keeps_previous));
     }
 }
