@@ -28,7 +28,7 @@ const MAX_IN_FLIGHT: usize = 1000;
 /// descendants. A mirror without credentials deletes those copies instead. The other nodes of these subtrees keep their
 /// readers, but follow a change of the mirror's identities.
 ///
-/// `lost` has those of `skipped` that this session could copy before.
+/// `lost` has the skipped nodes that this session could copy before.
 ///
 /// Returns the source's paths of the copies that stay public, which must be checked again.
 pub(super) async fn apply(

@@ -10,7 +10,7 @@
 //! A path is *dirty* if it must be read again, because an event, a comparison, a request or an earlier round has named
 //! it. The [`Tracker`] reads the dirty paths. [`inbox`](super::inbox) defines comparisons, resyncs and requests.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -116,6 +116,8 @@ pub(super) struct Rounds<'a> {
     requests: Vec<WaitRequest>,
     /// The nodes in skipped subtrees whose copies are still public.
     public_skipped: Vec<ZkPath>,
+    /// The skipped nodes that this session could copy before.
+    lost: BTreeSet<ZkPath>,
     /// Whether a round was complete. Since then, each node that is not skipped has been readable.
     has_completed: bool,
     /// When the last `sync` was sent, since 1970.
@@ -156,6 +158,7 @@ impl<'a> Rounds<'a> {
             writer,
             requests: Vec::new(),
             public_skipped: Vec::new(),
+            lost: BTreeSet::new(),
             has_completed: false,
             synced_at: Duration::ZERO,
         })
@@ -246,13 +249,16 @@ impl<'a> Rounds<'a> {
 
         self.note_copied(&plan);
         let mut skipped = self.note_skipped(&plan);
-        let lost = skipped.iter().filter(|_| self.has_completed).cloned().collect();
+        self.lost.extend(skipped.iter().filter(|_| self.has_completed).cloned());
         let has_comparison_ended = work.newest.is_some();
         if has_comparison_ended {
             // A comparison does not look into skipped subtrees.
             skipped.extend(self.public_skipped.drain(..).filter(|path| inbox.is_skipped(path)));
+            self.lost.retain(|path| inbox.is_skipped(path));
+            skipped.extend(self.lost.iter().cloned());
         }
-        let public = revoke::apply(trees, &claim.acls, &mut self.writer, &skipped, &lost).await?;
+        let public =
+            revoke::apply(trees, &claim.acls, &mut self.writer, &skipped, &self.lost).await?;
         self.public_skipped.extend(public);
         Ok(outcome)
     }

@@ -184,3 +184,17 @@ async fn a_private_node_of_another_ensemble_is_no_revocation() {
     assert_eq!(sites.copy()["/child"], "child");
     assert!(sites.status().stopped.is_some(), "{mirror:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_private_copy_is_withdrawn_after_the_target_has_rejected_its_update() {
+    let sites = sites();
+    sites.set_acl("/config/a", private("alice"));
+    let target = sites.target.ensemble().connect_with(credentials("mirror").with_max_request(4000));
+    let _mirror = follow(sites.source_conn(), target).await;
+    now(sites.source_conn().set("/config/a", vec![0; 5000], Version::Any).start()).unwrap();
+    sleep(COMPARISON).await;
+    assert_eq!((sites.status().skipped, readable(&sites)), (1, COPIES.into()));
+    sites.set_acl("/config/a", denied());
+    sleep(2 * COMPARISON).await;
+    assert_eq!(readable(&sites), [COPY]);
+}
