@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 
 use super::acl::{self, CopyAcls};
-use super::claim::{Progress, Trees};
+use super::claim::{Claim, Progress, Trees};
 use super::inbox::Inbox;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, Moment, Result, ZkPath};
@@ -45,13 +45,14 @@ fn side<'a>(conn: &'a dyn Conn, scope: &'a Scope, depth: Depth) -> ComparedTree<
 }
 
 /// Compares the trees for each resync and periodically, until an error.
-pub(super) async fn run(trees: &Trees, acls: &CopyAcls, inbox: &Inbox) -> Result<Infallible> {
+pub(super) async fn run(trees: &Trees, claim: &Claim, inbox: &Inbox) -> Result<Infallible> {
     let mut pause = MIN_PAUSE;
-    let mut depth = Depth::Data;
+    // The rounds of a first copy read all data anyway.
+    let mut depth = if claim.record.position == 0 { Depth::Stats } else { Depth::Data };
     loop {
         inbox.begin_comparison(pause).await;
         let is_resync = inbox.is_resyncing();
-        let read_time = compare(trees, acls, inbox, depth).await?;
+        let read_time = compare(trees, &claim.acls, inbox, depth).await?;
         pause = backoff::about(MIN_PAUSE);
         // The reads of a resync queue behind its writes, so they say nothing about the next comparison.
         if !is_resync {

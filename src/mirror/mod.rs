@@ -404,7 +404,7 @@ impl MirrorTask {
             biased;
             failed = rounds.run(|| self.enter(State::Following)) => failed,
             failed = requests::receive(&trees, &inbox) => failed,
-            failed = compare::run(&trees, &claim.acls, &inbox) => failed,
+            failed = compare::run(&trees, &claim, &inbox) => failed,
         }
     }
 
