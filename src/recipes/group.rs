@@ -695,8 +695,11 @@ impl Publisher {
         for (path, node) in paths.iter().filter_map(|path| Some((path, view.get(path)?))) {
             changed.add(self.layout, path.clone(), node.data, node.stat);
         }
-        let is_cell_down = |failed: &Failed| failed.error.is_unavailable();
-        if !changed.failed.is_empty() || !self.sender.borrow().failed.iter().all(is_cell_down) {
+        let stays = |Failed { prefix, error }: &Failed| {
+            let is_no_member = error.kind() == ErrorKind::BadArguments;
+            error.is_unavailable() || (is_no_member && !paths.contains(prefix))
+        };
+        if !changed.failed.is_empty() || !self.sender.borrow().failed.iter().all(stays) {
             return false;
         }
         self.sender.send_if_modified(|members| {
