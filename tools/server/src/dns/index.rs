@@ -30,8 +30,6 @@ pub(super) struct NameSource {
     /// The number of nodes from the root to the node that has this name. `None` for an empty non-terminal, such as
     /// the name `b` of the node `a.b`: it has no entries, and any depth outranks it.
     depth: Option<usize>,
-    /// The labels that lead from this name to the node, if the node is a member of the name.
-    pub(super) member: Option<Box<str>>,
     pub(super) entries: Box<[ServiceEntry]>,
 }
 
@@ -65,13 +63,13 @@ impl Index {
         let mut names = names_of(root, path);
         let is_member = is_member(node);
         let depth = path.components().count() - root.components().count();
-        let mut add = |name: &str, depth: Option<usize>, member: Option<&str>, entries: &[_]| {
+        let mut add = |name: &str, depth: Option<usize>, as_member: bool, entries: &[_]| {
             if name.len() > MAX_NAME {
                 return;
             }
             let sources = self.0.entry(name.into()).or_default();
             let is_rival = |other: &NameSource| other.depth.is_some() && other.depth != depth;
-            if member.is_none() && depth.is_some() && sources.iter().any(is_rival) {
+            if !as_member && depth.is_some() && sources.iter().any(is_rival) {
                 let name = name.to_owned();
                 report(path, move |path| {
                     warn!(
@@ -81,22 +79,21 @@ impl Index {
                 });
             }
             let path = path.clone();
-            let member = member.map(Into::into);
             let entries = entries.into();
-            sources.push(NameSource { cell, generation, path, depth, member, entries });
+            sources.push(NameSource { cell, generation, path, depth, entries });
         };
         if path != root {
             warn_about_name(path, &labels, is_member);
             // The last name is the parent's. It is always taken off the list, but only a member adds to it.
             if let Some(parent) = names.pop().filter(|_| is_member) {
-                add(&parent, Some(depth - 1), Some(&labels), &service.entries);
+                add(&parent, Some(depth - 1), true, &service.entries);
             }
         }
         let mut names = names.iter();
         if let Some(own) = names.next() {
-            add(own, Some(depth), None, &service.entries);
+            add(own, Some(depth), false, &service.entries);
         }
-        names.for_each(|between| add(between, None, None, &[]));
+        names.for_each(|between| add(between, None, false, &[]));
     }
 
     /// Removes the node at `path`, also from the members of its parent.

@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::mem::discriminant;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use zkcells::internal::naming::is_label;
 use zkcells::naming::ServiceEntry;
 
 use super::index::NameSource;
@@ -64,21 +63,11 @@ pub enum RecordData {
 }
 
 /// The entries of one name, from all cells.
-pub(super) struct Entries<'a>(Vec<NamedEntry<'a>>);
-
-struct NamedEntry<'a> {
-    /// The labels that lead from the name to the entry's node, if the node is a member of the name.
-    member: Option<&'a str>,
-    entry: &'a ServiceEntry,
-}
+pub(super) struct Entries<'a>(Vec<&'a ServiceEntry>);
 
 impl<'a> Entries<'a> {
     pub(super) fn of(sources: impl Iterator<Item = &'a NameSource>) -> Self {
-        let entries = sources.flat_map(|source| {
-            let member = source.member.as_deref();
-            source.entries.iter().map(move |entry| NamedEntry { member, entry })
-        });
-        Entries(entries.collect())
+        Entries(sources.flat_map(|source| &source.entries).collect())
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -86,7 +75,7 @@ impl<'a> Entries<'a> {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &'a ServiceEntry> + Clone {
-        self.0.iter().map(|it| it.entry)
+        self.0.iter().copied()
     }
 
     /// Returns the entries with the lowest priority that any host or address has.
@@ -131,32 +120,16 @@ impl<'a> Entries<'a> {
 
     /// Returns the SRV records for `port_name`. `base` is the name without service labels.
     ///
-    /// A target must be a name, so an entry that has only addresses points back into this zone: to its member, or to
-    /// `base`, unless these names also have addresses that differ in their SRV record. Then it gets a name of its own.
+    /// A target must be a name, so an entry that has only addresses gets one below `base`. It is made of those addresses,
+    /// because any other name can gain another entry's address while a resolver keeps the record.
     pub(super) fn srv_records(&self, port_name: &str, base: &str) -> Vec<Record> {
-        let service = |entry: &ServiceEntry| (entry.port(port_name), entry.priority, entry.weight);
-        let mut services = self.iter().filter(|entry| has_address(entry)).map(service);
-        let first = services.next();
-        let is_base_usable =
-            services.all(|it| Some(it) == first) && self.preferred().any(has_address);
-        let mut members = HashMap::<_, usize>::new();
-        for member in self.0.iter().filter_map(|it| it.member) {
-            *members.entry(member).or_default() += 1;
-        }
-        let is_usable = |member: &str| {
-            members.get(member) == Some(&1)
-                && member.split('.').all(is_label)
-                && !member.starts_with('_')
-        };
-        let records = self.0.iter().filter_map(|NamedEntry { member, entry }| {
+        let records = self.iter().filter_map(|entry| {
             let port = entry.port(port_name)?;
-            let target = match member {
-                _ if !entry.host.is_empty() => entry.host.clone(),
-                Some(member) if is_usable(member) => format!("{member}.{base}"),
-                _ if is_base_usable && has_address(entry) => base.to_owned(),
-                _ => format!("{}.{base}", address_label(entry)?),
+            let target = match &*entry.host {
+                "" => format!("{}.{base}", address_label(entry)?),
+                host => host.to_owned(),
             };
-            let ServiceEntry { priority, weight, .. } = **entry;
+            let ServiceEntry { priority, weight, .. } = *entry;
             Some(record_of(entry, RecordData::Srv { priority, weight, port, target }))
         });
         records.collect()

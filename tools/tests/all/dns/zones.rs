@@ -267,6 +267,23 @@ async fn no_srv_record_leads_to_the_port_of_another_address() {
     table.check("no port", endpoints(&zone), BTreeSet::from(["10.0.0.1:80".into()]));
 }
 
+/// A resolver may keep an SRV record for longer than the addresses of its target.
+#[tokio::test]
+async fn no_other_node_adds_an_address_to_an_srv_target() {
+    let first = || vec![ip("10.0.0.1").with_port("_http", 80)];
+    for (one, other) in
+        [("/zk/nyc/ns/api", "/zk/sjc/ns/api"), ("/zk/nyc/ns/api/web", "/zk/sjc/ns/api/web")]
+    {
+        let before = zone_of(vec![(one, first())]).await;
+        let [RecordData::Srv { target, .. }] = &data(&before, "_http.api.zk", Kind::Srv)[..] else {
+            panic!("one target");
+        };
+        let added = vec![ip("10.0.0.2").with_port("_http", 81)];
+        let after = zone_of(vec![(one, first()), (other, added)]).await;
+        assert_eq!(data(&after, target, Kind::A), [RecordData::A([10, 0, 0, 1].into())], "{one}");
+    }
+}
+
 #[tokio::test]
 async fn addresses_leave_out_a_standby() {
     let spares = || vec![standby(ip("10.0.0.2")), standby(ip("::2"))];
@@ -578,7 +595,7 @@ async fn each_instance_comes_first_in_some_answers_and_no_address_comes_twice() 
         [("api/1", "10.0.0.1", "UP"), ("api/2", "10.0.0.2", "UP"), ("api/3", "10.0.0.1", "UP")];
     let (_conn, zone) = spring_cloud_zone(&instances).await;
     assert_eq!(first_records(&zone, "api.zk", Kind::A).len(), 2);
-    assert_eq!(first_records(&zone, "_http._tcp.api.zk", Kind::Srv).len(), 3);
+    assert_eq!(first_records(&zone, "_http._tcp.api.zk", Kind::Srv).len(), 2);
     assert_eq!(data(&zone, "api.zk", Kind::A).len(), 2);
 }
 
