@@ -18,6 +18,26 @@ const DEFAULT_TICK: i32 = 3000;
 const NIO_FACTORY: &str = "org.apache.zookeeper.server.NIOServerCnxnFactory";
 const NETTY_FACTORY: &str = "org.apache.zookeeper.server.NettyServerCnxnFactory";
 
+/// The keys that name a class, each with the classes that ZooKeeper has for it.
+const CLASSES: [(&str, &[&str]); 3] = [
+    ("serverCnxnFactory", &[NIO_FACTORY, NETTY_FACTORY]),
+    (
+        "metricsProvider.className",
+        &[
+            "org.apache.zookeeper.metrics.impl.DefaultMetricsProvider",
+            "org.apache.zookeeper.metrics.impl.NullMetricsProvider",
+            "org.apache.zookeeper.metrics.prometheus.PrometheusMetricsProvider",
+        ],
+    ),
+    (
+        "watchManagerName",
+        &[
+            "org.apache.zookeeper.server.watch.WatchManager",
+            "org.apache.zookeeper.server.watch.WatchManagerOptimized",
+        ],
+    ),
+];
+
 const SASL_ENABLED: &str = "quorum.auth.enableSasl";
 const SASL_FOR_LEARNERS: &str = "quorum.auth.learnerRequireSasl";
 const SASL_FOR_SERVERS: &str = "quorum.auth.serverRequireSasl";
@@ -168,14 +188,15 @@ impl<'a> Settings<'a> {
         if self.membership().any(|(key, _)| is_hierarchical(key)) {
             return Some("groups and weights are not checked".into());
         }
-        let factory = self.value("serverCnxnFactory");
-        if let Some(class) = factory.filter(|it| ![NIO_FACTORY, NETTY_FACTORY].contains(it)) {
-            return Some(format!(
-                "serverCnxnFactory={} is no class of ZooKeeper",
-                printable(class)
-            ));
+        for (key, known) in CLASSES {
+            if let Some(class) = self.value(key).filter(|it| !known.contains(it)) {
+                return Some(format!("{key}={} is no class of ZooKeeper", printable(class)));
+            }
         }
-        if factory.is_none() && self.port("secureClientPort").is_some() {
+        if let Some(need) = self.need_of_required_logins() {
+            return Some(format!("{need}, here or as a Java property"));
+        }
+        if self.value("serverCnxnFactory").is_none() && self.port("secureClientPort").is_some() {
             return Some(format!(
                 "secureClientPort needs serverCnxnFactory={NETTY_FACTORY}, here or as a Java property"
             ));
@@ -191,6 +212,27 @@ impl<'a> Settings<'a> {
             "{} has several addresses, so Java needs -Dzookeeper.multiAddress.enabled=true",
             printable(key)
         ))
+    }
+
+    /// Returns what the file lacks for the schemes with which all clients must authenticate.
+    fn need_of_required_logins(&self) -> Option<String> {
+        let schemes = if self.is("sessionRequireClientSASLAuth", "true") {
+            "sasl"
+        } else if !self.is("enforce.auth.enabled", "true") {
+            return None;
+        } else if let Some(schemes) = self.value("enforce.auth.schemes") {
+            schemes
+        } else {
+            return Some("enforce.auth.enabled needs enforce.auth.schemes".into());
+        };
+        let providers = self.file.iter().filter(|(key, _)| key.starts_with("authProvider."));
+        let has_provider = |scheme: &str| {
+            let class = format!(".{scheme}authenticationprovider");
+            ["digest", "ip"].contains(&scheme)
+                || providers.clone().any(|(_, it)| it.trim().to_lowercase().ends_with(&class))
+        };
+        let scheme = schemes.split(',').map(str::trim).find(|it| !has_provider(it))?;
+        Some(format!("the required scheme {} needs an authProvider", printable(scheme)))
     }
 
     /// Describes each setting that keeps the server from starting.

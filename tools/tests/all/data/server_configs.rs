@@ -105,3 +105,26 @@ fn a_tls_port_needs_netty_and_a_port_of_its_own() {
         assert_eq!(code, Some(expected), "{settings}: {output}");
     }
 }
+
+#[test]
+fn settings_that_need_a_class_or_a_java_property_are_unchecked() {
+    let work = Workdir::new("");
+    fs::write(work.dir.join("myid"), "1\n").unwrap();
+    let sasl = "authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider";
+    for (settings, expected) in [
+        ("sessionRequireClientSASLAuth=true".into(), 3),
+        (format!("sessionRequireClientSASLAuth=true\n{sasl}"), 0),
+        ("enforce.auth.enabled=true".into(), 3),
+        ("enforce.auth.enabled=true\nenforce.auth.schemes=digest".into(), 0),
+        ("enforce.auth.enabled=true\nenforce.auth.schemes=digest,sasl".into(), 3),
+        ("metricsProvider.className=org.apache.zookeeper.metrics.Prometheus".into(), 3),
+        ("watchManagerName=WatchManagerOptimized".into(), 3),
+        ("watchManagerName=org.apache.zookeeper.server.watch.WatchManagerOptimized".into(), 0),
+    ] {
+        fs::write(work.dir.join("zoo.cfg"), format!("dataDir=.\nclientPort=2181\n{settings}\n"))
+            .unwrap();
+        let (code, output, _) =
+            work.run(&["doctor", "--offline", ".", "--strict", "--only", "will-not-start"]);
+        assert_eq!(code, Some(expected), "{settings}: {output}");
+    }
+}
