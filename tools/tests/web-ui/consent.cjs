@@ -80,6 +80,51 @@ module.exports = {
     await dialog.waitFor({ state: "detached" });
   },
 
+  async consent_a_review_hides_no_change(browser) {
+    const line = (changes) => JSON.stringify({ ...Object.fromEntries(Array.from({ length: 400 }, (_, index) => [`key${index}`, index])), ...changes });
+    const lines = (word) => Array.from({ length: 1200 }, (_, index) => `${word} ${index}`).join("\n");
+    for (const [name, before, after, change] of [
+      ["wide", line(), line({ key1: "a", key200: "middle", key399: "c" }), "middle"],
+      ["long", lines("old"), lines("new"), "new 1199"],
+    ]) {
+      put(`/zk/nyc/${name}`, before);
+      const page = await open(browser, `${(await writableUi()).url}#/zk/nyc/${name}`);
+      await page.press("Edit");
+      await page.getByRole("textbox", { name: "Data" }).fill(after);
+      await page.press("Review changes");
+      assert.ok((await page.getByRole("dialog").locator("pre").textContent()).includes(change), name);
+      await page.close();
+    }
+  },
+
+  async consent_a_save_whose_reply_was_lost_is_not_another_change(browser) {
+    const path = "/zk/nyc/unanswered";
+    const { page, dialog } = await editing(browser, path, settings({ key1: "mine" }));
+    await page.press("Review changes");
+    await page.route(/version=0/, (route) => route.fetch().then(() => route.fulfill({ status: 504 })), { times: 1 });
+    await page.press("Save");
+    await dialog.getByText(/may still be applied|has your text/).waitFor();
+    await page.press("Save");
+    await dialog.getByRole("button", { name: "Back to my text" }).waitFor();
+    assert.match(await dialog.innerText(), /has your text/);
+    assert.doesNotMatch(await dialog.innerText(), /another client/i);
+  },
+
+  async consent_a_delete_stops_for_an_owner_that_came_after_its_plan(browser) {
+    zk("touch", "-p", "/zk/nyc/jobs/late/old");
+    const page = await open(browser, `${(await writableUi()).url}#/zk/nyc/jobs/late`);
+    await page.row("old").waitFor();
+    await page.press("Delete");
+    await page.getByText("This deletes 2 nodes").waitFor();
+    zk("rm", "/zk/nyc/jobs/late/old");
+    background("zk", "create", "-e", "/zk/nyc/jobs/late/held");
+    zk("wait", "--timeout", "60s", "/zk/nyc/jobs/late/held");
+    await page.getByLabel("Type late to confirm").fill("late");
+    await page.press("Delete 2 nodes");
+    await page.getByRole("dialog").getByText("new warnings").waitFor();
+    zk("stat", "/zk/nyc/jobs/late/held");
+  },
+
   async consent_a_delete_warns_of_running_owners(browser) {
     zk("touch", "-p", "/zk/nyc/jobs/held/lock");
     background("zk", "lock", "/zk/nyc/jobs/held/lock", "--", "sleep", "120");

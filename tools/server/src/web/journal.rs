@@ -225,6 +225,11 @@ impl Job {
     async fn begin(&self, conn: &dyn Conn) -> Result<(Execution, Vec<String>), Error> {
         let assessed = self.assess(conn).await?;
         let warnings = warnings::of(&assessed, self.conn.rebase.as_ref())?;
+        if self.expected.warnings.is_some_and(|seen| warnings.len() > seen) {
+            let why =
+                "nothing was changed, because there are new warnings; start again to read them";
+            return Err(Error::new("", &self.path, ErrorKind::BadVersion).with_detail(why));
+        }
         let begun = assessed.begin(conn, Approval::InAdvance).await;
         begun.map(|execution| (execution, warnings)).map_err(|err| {
             // `zk ui` has no `--no-undo`, so the advice becomes "set ZK_JOURNAL to another directory, or to off".

@@ -20,6 +20,8 @@ pub(super) struct Expected {
     pub(super) czxid: Option<i64>,
     /// For a delete: the maximum number of nodes in the subtree. Without it, the node must have no children.
     pub(super) nodes: Option<usize>,
+    /// The most warnings that the write may have: those that its user has seen.
+    pub(super) warnings: Option<usize>,
     /// Whether that subtree may be directly below its cell, as with `zk rm --force-top`.
     #[serde(default)]
     force_top: bool,

@@ -226,6 +226,18 @@ async fn a_dry_run_warns_of_running_owners_and_writes_nothing() {
 }
 
 #[tokio::test]
+async fn a_delete_stops_for_a_warning_that_its_user_has_not_seen() {
+    let ui = Ui::start().await;
+    let request = "DELETE /v1/zk/nyc/app/config?nodes=2";
+    ui.admin.create("/zk/nyc/app/config/lock", "", Mode::Ephemeral).await.unwrap();
+    assert_eq!(ui.send(&format!("{request}&warnings=0"), "").await.0, 409);
+    let (_, plan) = ui.send(&format!("{request}&dry_run=true"), "").await;
+    assert_eq!(plan["deleted"], 2);
+    let seen = plan["warnings"].as_array().unwrap().len();
+    assert_eq!(ui.send(&format!("{request}&warnings={seen}"), "").await.0, 200);
+}
+
+#[tokio::test]
 async fn a_refused_write_has_its_status_and_is_not_in_the_journal() {
     let ui = Ui::start().await;
     ui.admin.create("/zk/nyc/app/blind", "", Mode::Persistent).await.unwrap();

@@ -72,35 +72,40 @@ export const diff = (before, after) => {
   return lines;
 };
 
-/** The text of a line, with the part marked that differs from the line on the other side. */
-const marked = ({ text, other }) => {
+/** The text of a line, with the part marked that differs from the line on the other side. A review shows all of that. */
+const marked = ({ kind, text, other }, isReview) => {
   const [start, end] = other === undefined ? [0, 0] : commonEnds(text, other);
   const cut = (part) => visibleText(part.length > MAX_LINE_LENGTH
     ? `${part.slice(0, MAX_LINE_LENGTH / 2)} … (${counted(part.length - MAX_LINE_LENGTH, "character")} hidden) … ${part.slice(-MAX_LINE_LENGTH / 2)}` : part);
-  if (start + end === 0) return cut(text);
-  return [cut(text.slice(0, start)), make("mark", {}, cut(text.slice(start, text.length - end))), cut(text.slice(text.length - end))];
+  const changed = isReview && kind !== " " ? visibleText : cut;
+  if (start + end === 0) return changed(text);
+  return [cut(text.slice(0, start)), make("mark", {}, changed(text.slice(start, text.length - end))), cut(text.slice(text.length - end))];
 };
 
 /** Shows the lines of a diff. `~` is a line that differs somewhere else. Unless it `showsAll`, equal lines are folded. */
-const linesElement = (label, lines, showsAll) => {
+const linesElement = (label, lines, { showsAll, isReview }) => {
+  const maxLines = isReview ? Infinity : MAX_LINES;
   const classes = { " ": "", "-": "removed", "+": "added", "~": "varies" };
   const isNearChange = (index) => lines.slice(Math.max(index - CONTEXT, 0), index + CONTEXT + 1).some(({ kind }) => kind !== " ");
   const shown = [];
   let skipped = 0;
   const addGap = (what) => skipped > 0 && shown.push(make("div", { className: "faint" }, `… ${counted(skipped, what)}`));
   lines.forEach((line, index) => {
-    if (shown.length >= MAX_LINES || !(showsAll || isNearChange(index))) return (skipped += 1);
+    if (shown.length >= maxLines || !(showsAll || isNearChange(index))) return (skipped += 1);
     addGap("equal line");
     skipped = 0;
-    return shown.push(make("div", { className: classes[line.kind] }, `${line.kind} `, marked(line)));
+    return shown.push(make("div", { className: classes[line.kind] }, `${line.kind} `, marked(line, isReview)));
   });
-  addGap(shown.length >= MAX_LINES ? "more line" : "equal line");
-  return scrolling("pre", label, shown);
+  addGap(shown.length >= maxLines ? "more line" : "equal line");
+  // A call takes fewer arguments than a node can have lines.
+  const element = scrolling("pre", label);
+  for (const line of shown) element.append(line);
+  return element;
 };
 
 /** Shows the data of one cell in a comparison. */
 export const diffElement = (label, lines) =>
-  linesElement(label, lines, lines.length <= SHORT_TEXT || lines.every(({ kind }) => kind === " "));
+  linesElement(label, lines, { showsAll: lines.length <= SHORT_TEXT || lines.every(({ kind }) => kind === " ") });
 
 /** Shows the changes between two texts. They are counted, because some may be out of view. */
 export const changesBetween = (label, before, after) => {
@@ -109,6 +114,6 @@ export const changesBetween = (label, before, after) => {
   const linesOf = (wanted) => counted(lines.filter(({ kind }) => kind === wanted).length, "line");
   return [
     faint(`${label}: ${counted(changes, "change")}, with ${linesOf("-")} removed and ${linesOf("+")} added.`),
-    linesElement(label, lines, false),
+    linesElement(label, lines, { isReview: true }),
   ];
 };

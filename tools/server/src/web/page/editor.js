@@ -85,6 +85,10 @@ export const edit = (opened) => {
   /** The version that a save replaces. */
   let base = opened;
   let isSaving = false;
+  /** The texts of the saves whose replies may have been lost. */
+  const unconfirmed = new Set();
+  const isOwn = (node) => unconfirmed.has(textOf(node));
+  const ownNotice = "The node has your text now, so an earlier save was probably applied.";
 
   const edited = () => (isBinary ? area.value : withLineEndings(original, area.value));
   const checkSyntax = () => update(syntax, wasJson && jsonError(area.value) && warning(`This is no longer valid JSON: ${jsonError(area.value)}`));
@@ -116,7 +120,7 @@ export const edit = (opened) => {
     const text = edited();
     const before = textOf(base);
     const isBroken = wasJson && jsonError(text);
-    const overwrites = before !== original || base.stat.czxid !== opened.stat.czxid;
+    const overwrites = (before !== original && !isOwn(base)) || base.stat.czxid !== opened.stat.czxid;
     const label = isBroken ? "Save invalid JSON" : "Save";
     buttons.save.textContent = overwrites ? "Overwrite the other change" : label;
     buttons.save.className = `save ${isBroken || overwrites ? "danger" : "primary"}`;
@@ -149,10 +153,10 @@ export const edit = (opened) => {
   const conflict = (theirs) => {
     const before = textOf(base);
     const isNew = theirs.stat.czxid !== base.stat.czxid;
-    update(notice, warning(`Nothing was saved: another client has ${isNew ? "deleted this node and created it again" : "changed the data"}.`));
+    update(notice, warning(isOwn(theirs) ? ownNotice : `Nothing was saved: another client has ${isNew ? "deleted this node and created it again" : "changed the data"}.`));
     // The next review shows what a save would overwrite.
     base = theirs;
-    step(changesBetween("The other change", before, textOf(theirs)), { back: write }, "Back to my text");
+    step(changesBetween(isOwn(theirs) ? "The saved change" : "The other change", before, textOf(theirs)), { back: write }, "Back to my text");
   };
 
   const save = async (text) => {
@@ -167,6 +171,7 @@ export const edit = (opened) => {
       const theirs = error.status === 409 && await requestNode("zk", path, { query: { sync: true, children: false } }).catch(() => null);
       isSaving = controls.disabled = false;
       if (theirs) return conflict(theirs);
+      unconfirmed.add(text);
       update(notice, warning(error.message));
       buttons.save.focus();
     }
@@ -176,7 +181,7 @@ export const edit = (opened) => {
   Object.assign(element, { className: "wide", isBusy: () => isSaving || area.value !== untouched });
   area.oninput = checkSyntax;
   noticeChange = (node) => node.path === path && node.stat.mzxid > base.stat.mzxid && !isSaving
-    && update(notice, warning("Another client has changed the data since you started editing."));
+    && update(notice, warning(isOwn(node) ? ownNotice : "Another client has changed the data since you started editing."));
   write();
 };
 
@@ -215,10 +220,11 @@ export const remove = async (node) => {
   const fields = [plan, typed && labelled(`Type ${visible(nameOf(path))} to confirm`, typed),
     force && make("label", { className: "option" }, force, "It is directly below its cell; delete it anyway")];
   let nodes = 1;
+  let seenWarnings = 0;
   const query = () => ({ ...ifUnchanged(node), nodes, force_top: Boolean(force) });
   const opened = ask(`Delete ${path}?`, fields, submit, async () => {
     if (typed && ![nameOf(path), visible(nameOf(path))].includes(typed.value)) throw new Error("That is not the name of the node.");
-    await writeNode("Deleted", path, { method: "DELETE", query: query() });
+    await writeNode("Deleted", path, { method: "DELETE", query: { ...query(), warnings: seenWarnings } });
     location.hash = addressOfNode(parent(path));
   });
   opened.addEventListener("close", () => counting.abort());
@@ -235,6 +241,7 @@ export const remove = async (node) => {
     ];
     summary.textContent = sentences.filter(Boolean).join(" ");
     plan.append(...warnings.map(warning));
+    seenWarnings = warnings.length;
     Object.assign(submit, { disabled: false, textContent: `Delete ${counted(nodes, "node")}` });
   } catch (error) {
     summary.textContent = visible(error.message);
