@@ -196,6 +196,8 @@ impl CommonOptions {
     pub(super) fn child_cells(&self) -> ChildCells {
         let timeout = self.session_timeout.map(|it| humantime::format_duration(it).to_string());
         let overrides = [
+            ("ZK_CLIENT_LOCAL_CELL", self.local_cell.clone()),
+            ("ZK_CLIENT_GLOBAL_ADDRS", self.global_addrs.clone()),
             ("ZK_SESSION_TIMEOUT", timeout),
             ("ZK_MAX_REQUEST", self.max_request.map(|bytes| bytes.to_string())),
             ("ZK_ALLOW_READ_ONLY", self.allow_read_only.then(|| "1".into())),

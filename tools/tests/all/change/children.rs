@@ -129,3 +129,18 @@ async fn names_stay_text_in_variables_and_advised_commands() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_child_gets_the_local_cell_although_the_configuration_cannot_be_read_again() {
+    let check = r#"--check 'test "$ZK_CLIENT_LOCAL_CELL $ZK_CLIENT_GLOBAL_ADDRS" = "b memory:"'"#;
+    let options = "--config /dev/stdin --local-cell b --global-addrs memory:";
+    Fleet::start().await.ok(&format!("cat cells.json | zk {options} set /zk/a/app/name 1 {check}"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_names_in_the_cells_of_a_check_are_no_patterns() {
+    let fleet = Fleet::start().await;
+    let zk = format!("zk --server {}", fleet.servers[0].address());
+    let check = r#"--check 'test "$ZK_CELLS" = "[*]"'"#;
+    fleet.ok(&format!("{zk} create -p '/zk/[*]/x' 1; {zk} set '/zk/*/x' 2 --yes {check}"));
+}

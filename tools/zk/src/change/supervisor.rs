@@ -19,6 +19,7 @@ use crate::child::cells::give_cells;
 use crate::child::job::Job;
 use crate::sys::command;
 use crate::term::describe::counted;
+use crate::term::names::display_name;
 use crate::term::observed::{count_children, observed};
 use crate::term::output::print_message;
 use crate::term::progress::{self, Progress};
@@ -159,7 +160,7 @@ fn cell_names(wave: &[CellPlan]) -> Result<String, Error> {
     for plan in wave {
         // The plan of a transaction does not name its cell.
         let path = if plan.is_atomic { first_paths(plan)?.pop() } else { None };
-        cells.push(path.as_ref().map_or(&*plan.cell, |path| cell_of(path.as_str())).to_owned());
+        cells.push(display_name(path.as_ref().map_or(&*plan.cell, |path| cell_of(path.as_str()))));
     }
     Ok(cells.join(" "))
 }

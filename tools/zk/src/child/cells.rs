@@ -29,7 +29,7 @@ pub(crate) struct ChildCells {
     pub(crate) config: Option<PathBuf>,
     /// The cells without credentials, for the case that there is no `server`.
     pub(crate) cells: CellsBuilder,
-    /// Variables of `zk` itself, whose inherited values would override those of `cells`.
+    /// Variables whose inherited values would otherwise apply: those of `zk` itself, and all if `cells` cannot be built.
     pub(crate) overrides: Vec<(&'static str, String)>,
 }
 
