@@ -113,7 +113,8 @@ impl NewAcls {
 
     /// Checks that `plan` writes to no existing node that shows its data to more clients than the stated ACL does.
     ///
-    /// Nodes whose ACL the plan replaces or lacks are not checked.
+    /// Nodes whose ACL the plan replaces or lacks are not checked. Nor is a transaction, whose user has said of each node
+    /// whether it is new.
     ///
     /// # Errors
     ///
@@ -123,7 +124,7 @@ impl NewAcls {
     ///
     /// It only reads.
     pub async fn check_existing(&self, conn: &dyn Conn, plan: &Plan) -> Result<()> {
-        let cells = plan.cells().iter().filter(|_| !self.stated.is_empty());
+        let cells = plan.cells().iter().filter(|_| !self.stated.is_empty() && !plan.is_atomic());
         let checks: Vec<_> = cells.map(|cell| self.check_cell(conn, &cell.edits)).collect();
         try_join_all(checks).await.map(drop)
     }
@@ -249,6 +250,33 @@ pub async fn read_parent_acls(conn: &dyn Conn, paths: BTreeSet<ZkPath>) -> Paren
     };
     let reads: Vec<_> = paths.into_iter().map(read).collect();
     stream::iter(reads).buffer_unordered(MAX_CONCURRENT_READS).collect().await
+}
+
+/// Returns the ACL of the parent of `path`. It is empty if this client may not read it.
+///
+/// # Errors
+///
+/// Those of a cell that is unavailable.
+///
+/// # Cancel safety
+///
+/// It only reads.
+pub async fn acl_above(conn: &dyn Conn, path: &ZkPath) -> Result<Vec<Acl>> {
+    match conn.acl(path.parent().unwrap_or_else(ZkPath::root)).await {
+        Ok((acl, _)) => Ok(acl),
+        Err(err) if err.kind() == ErrorKind::NoAuth => Ok(Vec::new()),
+        Err(err) if err.is_unavailable() => Err(err),
+        // The root of a cell has no parent.
+        Err(_) => Ok(Acl::open()),
+    }
+}
+
+/// Returns the ACL from which the missing parents of a `copy` get theirs, below a node with the ACL `above`.
+///
+/// It is empty if strangers would gain `READ` or `CREATE`, so that those parents inherit.
+pub fn parent_model<'a>(copy: &'a [Acl], above: &[Acl]) -> &'a [Acl] {
+    let gained = permissions(copy, &[]) & (Perms::READ | Perms::CREATE);
+    if permissions(above, &[]).has(gained) { copy } else { &[] }
 }
 
 /// What the edits of one cell say about parents.

@@ -28,6 +28,7 @@ use zkcells_data::sources::{
 
 use self::probe::{Access, PlannedWrites, Prober};
 use crate::batch::COUNTER_STEP;
+use crate::new_acls::{acl_above, parent_model};
 use crate::openness::{is_more_open, is_open, may_replace, reveals};
 use crate::rollout::{
     Edit, MAX_PROBLEMS, Plan, Removal, acl_key, add_acls_to_deletes, after_create, after_set_acl,
@@ -111,7 +112,8 @@ pub type Visitor<'a> = &'a mut (dyn FnMut(&Pair) -> Result<()> + Send);
 /// - [Versions](zkcells::tree::Versions) are raised to the source's values, by one write for each missing number.
 /// - A live source is read while it changes. For a state that it really had, pass a `zkcells_data::archive::Cut`.
 /// - Missing ancestors of the target get their data and ACLs from a backup that has them under the same names.
-///   Otherwise their ACLs follow from their children, as in [`create_all`](zkcells::tree::create_all).
+///   Otherwise their ACLs follow from their children, as in [`create_all`](zkcells::tree::create_all). They get no ACL
+///   if that would open them to strangers below a private node, so that [`NewAcls`](crate::new_acls::NewAcls) applies.
 /// - Ephemeral nodes are neither copied nor deleted.
 /// - Containers and TTL nodes become persistent unless the source shows their [mode](Entry::mode), which
 ///   ZooKeeper servers do not. See [`SyncOptions::containers`].
@@ -469,12 +471,15 @@ impl Pass<'_> {
         let mut saved_path = Some(self.source.scope().top());
         let mut child_acl = node.acl.clone();
         let mut planned = Vec::new();
+        let above = acl_above(self.target.conn, &top).await?;
         for path in missing.into_iter().rev() {
             saved_path =
                 saved_path.and_then(|it| it.parent()).filter(|it| it.name() == path.name());
             let mut parent = match self.saved_node(saved_path.clone()).await? {
                 Some(saved) => Entry::new(path, saved.data, Stat::default()).with_acl(saved.acl),
-                None => new_parent(path, &child_acl).map_err(CopyError::Skip)?,
+                None => {
+                    new_parent(path, parent_model(&child_acl, &above)).map_err(CopyError::Skip)?
+                }
             };
             if let Some(why) = hidden_acl(&parent) {
                 return Err(CopyError::Skip(why));

@@ -194,3 +194,22 @@ async fn a_job_without_a_timeout_does_not_wait_for_a_dead_cell() {
         (&format!("{dead} queue work /zk/a/q -- true"), 1, "/zk/a"),
     ]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_local_canary_is_written_first_although_its_cell_is_also_named() {
+    let check = "--check 'zk cat /zk/b/app/config >> seen; zk cat /zk/a/app/config >> seen'";
+    Fleet::start().await.assert_all(&[
+        ("zk set '/zk/{a,b}/app/config' '[1]' --yes", 0, ""),
+        (&format!("zk --local-cell b set '/zk/{{local,a,b}}/app/config' '[2]' -y --first local {check}"), 0, ""),
+        ("tr -d '\\n' < seen | cut -c1-6 | grep -Fx '[2][1]'", 0, ""),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_a_terminal_an_undo_advises_only_what_works() {
+    Fleet::start().await.assert_all(&[
+        ("zk rm -r /zk/a/app/dir; zk undo", 1, "zk undo 1 --yes"),
+        ("zk undo 1 --yes", 0, ""),
+        ("ZK_JOURNAL=off zk rm /zk/a/app/dir/leaf; zk undo 1", 1, "on a terminal"),
+    ]);
+}

@@ -163,3 +163,29 @@ async fn the_root_of_a_new_cell_follows_a_protected_parent() {
     ));
     assert!(acl.contains("digest:ann") && !acl.contains("world"), "{acl}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_missing_parent_of_a_public_copy_inherits_from_a_private_ancestor() {
+    let fleet = fleet_with_vault().await;
+    let public = "world:anyone:r,auth::cdrwa";
+    fleet.ok(&format!("{USERS}; zk create --acl {public} /zk/a/public word"));
+    let mut table = Table::default();
+    for (number, copy) in ["cp", "cp -r", "sync --yes"].into_iter().enumerate() {
+        for (top, is_parent_public) in [("vault", false), ("app", true)] {
+            let parent = format!("/zk/a/{top}/{number}");
+            fleet.ok(&format!("{USERS}; zk {copy} /zk/a/public {parent}/deep/copy"));
+            let is_public = |path: String| fleet.sh(&format!("zk ls {path}")).0 == Some(0);
+            let found = ["", "/deep", "/deep/copy"].map(|end| is_public(format!("{parent}{end}")));
+            table.check((copy, top), found, [is_parent_public, is_parent_public, true]);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_saved_plan_writes_to_no_node_with_more_readers_than_the_stated_acl() {
+    Fleet::start().await.assert_all(&[
+        ("zk set -c /zk/a/app/name [42] --save secret.plan", 0, ""),
+        ("zk apply secret.plan --yes --acl ip:127.0.0.1:cdrwa", 1, "more readers"),
+        ("zk cat /zk/a/app/name | grep 42", 1, ""),
+    ]);
+}

@@ -1,9 +1,11 @@
 //! Adds the creates of missing parents to a plan, ahead of their children.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use zkcells::{Acl, Error, ErrorKind, ZkPath};
+use zkcells::{Acl, Conn, Error, ErrorKind, ZkPath};
+use zkcells_change::new_acls::{acl_above, parent_model};
 use zkcells_change::rollout::{Edit, Plan};
 
 use super::planner::Parents;
@@ -16,12 +18,14 @@ pub(super) struct NewParents {
     missing: HashMap<ZkPath, Option<Arc<[Acl]>>>,
     /// The creates of those that the change names.
     named: HashMap<ZkPath, Edit>,
+    /// The ACL of the parent of each highest missing node, once a copy has needed it.
+    above: HashMap<ZkPath, Vec<Acl>>,
 }
 
 impl NewParents {
     pub(super) fn new(missing: BTreeSet<ZkPath>, rule: Parents) -> Self {
         let missing = missing.into_iter().map(|path| (path, None)).collect();
-        NewParents { rule, missing, named: HashMap::new() }
+        NewParents { rule, missing, named: HashMap::new(), above: HashMap::new() }
     }
 
     /// Uses those of `creates` that are parents, so that they get their own data.
@@ -31,10 +35,15 @@ impl NewParents {
     }
 
     /// Adds `create` to `plan`, after the creates of its missing ancestors.
-    pub(super) fn add(&mut self, plan: &mut Plan, create: Edit) -> Result<(), Error> {
+    pub(super) async fn add(
+        &mut self,
+        conn: &dyn Conn,
+        plan: &mut Plan,
+        create: Edit,
+    ) -> Result<(), Error> {
         let path = create.path().clone();
-        let acl: Arc<[Acl]> =
-            if let Edit::Create(node) = &create { node.acl[..].into() } else { Arc::default() };
+        let acl = if let Edit::Create(node) = &create { &node.acl[..] } else { &[] };
+        let acl: Arc<[Acl]> = self.model(conn, &path, acl).await?.into();
         // A parent is added again for another ACL, so that the plan refuses a conflict.
         let is_needed =
             |it: &ZkPath| self.missing.get(it).is_some_and(|last| last.as_ref() != Some(&acl));
@@ -53,5 +62,25 @@ impl NewParents {
         self.missing.extend(ancestors.into_iter().map(|it| (it, Some(acl.clone()))));
         self.missing.remove(&path);
         Ok(())
+    }
+
+    /// Returns the ACL from which the missing parents of a new node with `acl` get theirs.
+    async fn model<'a>(
+        &mut self,
+        conn: &dyn Conn,
+        path: &ZkPath,
+        acl: &'a [Acl],
+    ) -> Result<&'a [Acl], Error> {
+        let ancestors = std::iter::successors(path.parent(), ZkPath::parent);
+        let missing = ancestors.take_while(|it| !acl.is_empty() && self.missing.contains_key(it));
+        let Some(top) = missing.last() else { return Ok(acl) };
+        let above = match self.above.entry(top) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(unknown) => {
+                let above = acl_above(conn, unknown.key()).await?;
+                unknown.insert(above)
+            }
+        };
+        Ok(parent_model(acl, above))
     }
 }

@@ -403,7 +403,7 @@ impl<'a> Planner<'a> {
             match found.and_then(|found| edit_of(position, path, found)) {
                 Ok(Some(create @ Edit::Create(_))) if names_parents => creates.push(create),
                 Ok(Some(create @ Edit::Create(_))) => {
-                    let added = new_parents.add(&mut self.draft.plan, create);
+                    let added = new_parents.add(&*conn, &mut self.draft.plan, create).await;
                     self.accept(path, added);
                 }
                 edit => self.add(path, edit.map(Vec::from_iter)),
@@ -413,7 +413,7 @@ impl<'a> Planner<'a> {
         new_parents.name(&creates);
         for create in creates {
             let path = create.path().clone();
-            let added = new_parents.add(&mut self.draft.plan, create);
+            let added = new_parents.add(&*conn, &mut self.draft.plan, create).await;
             self.accept(&path, added);
         }
     }
@@ -502,10 +502,7 @@ impl<'a> Planner<'a> {
         if !self.is_for_quotas {
             let mut rule = self.new_acls(context);
             rule.known = std::mem::take(&mut draft.parent_acls);
-            // In a transaction, the user has said of each node whether it is new.
-            if !draft.plan.is_atomic() {
-                rule.check_existing(&*self.conn, &draft.plan).await?;
-            }
+            rule.check_existing(&*self.conn, &draft.plan).await?;
             if let Err(mut err) = rule.apply(&*self.conn, &mut draft.plan).await {
                 name_source(&*self.conn, &mut err).await;
                 return Err(err.into());
@@ -586,7 +583,7 @@ impl<'a> Planner<'a> {
         }
         // The unnamed cell, as in a transaction, may have edits of any cell, so none is known to be unchanged.
         let has_unnamed_cell = plan.cells().iter().any(|plan| plan.cell.is_empty());
-        drop_local_duplicates(context, &mut plan)?;
+        drop_local_duplicates(context, &mut plan, &mut schedule.first)?;
         plan.put_counters_last();
         plan.put_first(&schedule.first);
         let is_planned = |cell: &String| plan.cells().iter().any(|plan| plan.cell == *cell);
@@ -739,23 +736,36 @@ fn found_at(
 }
 
 /// Drops the edits below `/zk/local` that `plan` also has under the real name of that cell.
-fn drop_local_duplicates(context: &Context, plan: &mut Plan) -> Result<(), Error> {
+///
+/// If `local` is among the `canaries`, the real cell becomes one, too.
+fn drop_local_duplicates(
+    context: &Context,
+    plan: &mut Plan,
+    canaries: &mut Vec<String>,
+) -> Result<(), Error> {
     let Ok(real) = context.cells.resolve(&CellName::local()) else { return Ok(()) };
     let cell = |name: &str| plan.cells().iter().find(|plan| plan.cell == name);
     if real.is_local() || plan.is_move || cell("local").is_none() {
         return Ok(());
     }
-    let Some(real) = cell(real.as_str()) else { return Ok(()) };
+    let Some(named) = cell(real.as_str()) else { return Ok(()) };
     // The key leaves out `/zk/<cell>`.
     let key =
         |edit: &Edit| (edit.name(), edit.path().components().skip(2).collect::<Vec<_>>().join("/"));
     let known: HashSet<_> =
-        real.edits.iter().map(|edit| edit.map(|it| key(&it))).collect::<Result<_, _>>()?;
+        named.edits.iter().map(|edit| edit.map(|it| key(&it))).collect::<Result<_, _>>()?;
     for edit in plan.remove_cell("local").unwrap_or_default().iter() {
         let edit = edit?;
         if !known.contains(&key(&edit)) {
             plan.push(edit);
         }
+    }
+    // A check of `local` also sees the edits of the real cell, so those must be written first.
+    if let Some(at) = canaries.iter().position(|name| name == "local") {
+        let has_local = plan.cells().iter().any(|plan| plan.cell == "local");
+        canaries.splice(at..at + usize::from(!has_local), [real.to_string()]);
+        let mut seen = HashSet::new();
+        canaries.retain(|name| seen.insert(name.clone()));
     }
     Ok(())
 }

@@ -444,7 +444,7 @@ async fn undo_round(
     }
     let is_repeated = listed.ending == Some(Ending::RolledBack) && !rollback.has_written;
     // After an unconfirmed write, a missing or changed node may be that write's doing.
-    if args.confirm.yes
+    if (args.confirm.yes || !prompt::is_possible())
         && !args.confirm.dry_run
         && !plan.is_empty()
         && !original.rollout.has_unconfirmed_writes()
@@ -465,6 +465,15 @@ async fn undo_round(
         report::print_incomplete(context, &unreverted)?;
     }
     context.count_success();
+    // Only the id makes sure that `--yes` means the change that was shown.
+    let with_id = |err: Error| {
+        if args.change.is_none() && err.detail() == Some(prompt::ADD_YES) {
+            return err.with_detail(format!(
+                "nothing was changed; run zk undo {id} --yes, with the same options"
+            ));
+        }
+        err
+    };
     let mut run = None;
     if !plan.is_empty() || args.confirm.dry_run {
         let mut view = View::default();
@@ -484,7 +493,11 @@ async fn undo_round(
         proposal.consent.always_asks = true;
         proposal.cell_depth = cell_depth();
         let approved = terminal::approve(context, &*conn, proposal, view, &plan_args);
-        let Some(approved) = approved.await? else { return Ok(ControlFlow::Break(())) };
+        let approved = approved.await.map_err(|stop| match stop {
+            Stop::Failed(err) => with_id(err).into(),
+            other => other,
+        });
+        let Some(approved) = approved? else { return Ok(ControlFlow::Break(())) };
         let plan = approved.assessed.change().rollout.plan();
         // While the user reviewed the plan, another client may have deleted the nodes of the move that are to stay.
         // The plan has no edits for them, so only reading them again shows that.
@@ -497,7 +510,7 @@ async fn undo_round(
         }
         run = Some(approved.begin(&*conn).await?);
     } else if asks_if_empty && !args.confirm.yes {
-        prompt::confirm_plan("roll this change back?").await?;
+        prompt::confirm_plan("roll this change back?").await.map_err(with_id)?;
     }
     drop(original);
     file.add_event(&RolloutEvent::RollingBack);
@@ -583,6 +596,7 @@ pub(super) async fn apply(context: &mut Context, args: ApplyArgs) -> Result<(), 
         return Err(Stop::usage("--acl", "the plan already has ACLs; make it again with --acl"));
     }
     if !change.header.is_for_quotas {
+        new_acls.check_existing(&*conn, change.rollout.plan()).await?;
         new_acls.apply(&*conn, change.rollout.plan_mut()).await?;
     }
     let Header { title, kind, schedule, is_for_quotas, no_undo, is_partial, drops_acls, .. } =

@@ -9,7 +9,7 @@ use super::progress;
 use crate::sys::terminal;
 
 /// The reason why a plan was only shown.
-const ADD_YES: &str = "nothing was changed; add --yes to apply the plan";
+pub(crate) const ADD_YES: &str = "nothing was changed; add --yes to apply the plan";
 
 /// Whether a user can see a question and answer it.
 pub(crate) fn is_possible() -> bool {
