@@ -23,6 +23,8 @@ pub(super) enum Sequence {
     List,
     /// It has an order of its own, or none.
     Set,
+    /// The array has been edited since it was decoded, so any element may be new.
+    Edited,
     /// It could not be tested, as in a tuple.
     Unknown,
 }
@@ -125,7 +127,8 @@ pub(super) fn origins<'j>(
             origin.or_else(|| Some(Origin { index: rest.next()?, is_guess: true }))?;
         // Most arrays that cannot be tested keep their order.
         let is_in_place = sequence != Sequence::Set && index == position;
-        Some(Origin { index, is_guess: is_guess && !is_last && !is_in_place })
+        let is_certain = sequence != Sequence::Edited && (is_last || is_in_place);
+        Some(Origin { index, is_guess: is_guess && !is_certain })
     };
     origins.into_iter().zip(0..).map(complete).collect()
 }

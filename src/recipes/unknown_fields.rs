@@ -90,7 +90,7 @@ fn merge<T: Serialize + DeserializeOwned>(
     }
     old.learn_unknown(stored);
     old.drop_known::<T>(true)?;
-    if old.descendants().any(|(_, it)| it.has_guessed_origin && it.has_unknown()) {
+    if old.has_guessed_unknown() {
         return Err(MergeError::Ambiguous);
     }
     if !old.has_unknown() {
@@ -101,6 +101,9 @@ fn merge<T: Serialize + DeserializeOwned>(
     moves.transfer(old, &mut new);
     moves.finish()?;
     new.drop_known::<T>(false)?;
+    if new.has_guessed_unknown() {
+        return Err(MergeError::ElementReplaced);
+    }
     Ok(new.write(&|_, value| Some(value)).into_bytes())
 }
 
@@ -247,6 +250,20 @@ impl<'a> Json<'a> {
     fn has_unknown(&self) -> bool {
         matches!(&self.kind, Kind::Object { unknown, .. } if !unknown.is_empty())
             || self.children().any(Json::has_unknown)
+    }
+
+    fn has_guessed_unknown(&self) -> bool {
+        (self.has_guessed_origin && self.has_unknown())
+            || self.children().any(Json::has_guessed_unknown)
+    }
+
+    fn mark_edited(&mut self) {
+        self.sequence = Sequence::Edited;
+        match &mut self.kind {
+            Kind::Scalar => {}
+            Kind::Array(elements) => elements.iter_mut().for_each(Json::mark_edited),
+            Kind::Object { members, .. } => members.iter_mut().for_each(|(_, it)| it.mark_edited()),
+        }
     }
 
     fn keys(&self) -> impl Iterator<Item = &str> {
@@ -635,6 +652,7 @@ impl<'t, 'a> Moves<'t, 'a> {
                     match (written.get_mut(&*field.key), field.is_left_out) {
                         (None, _) => unknown.push(field),
                         (Some(value), true) => {
+                            value.mark_edited();
                             Json::parse(field.text.as_bytes())
                                 .into_iter()
                                 .for_each(|it| value.learn_unknown(it));

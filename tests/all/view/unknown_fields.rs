@@ -554,4 +554,6 @@ async fn an_array_that_the_type_leaves_out_keeps_its_unknown_fields() {
     assert_eq!(result.unwrap(), r#"{"n":2,"hosts":[{"name":"a","x":1}]}"#);
     let result = edited(stored, |outer: &mut Outer| outer.hosts.push(host("b"))).await;
     assert_eq!(result.unwrap(), r#"{"n":1,"hosts":[{"name":"a","x":1},{"name":"b"}]}"#);
+    let result = edited(stored, |outer: &mut Outer| outer.hosts = vec![host("b")]).await;
+    assert_eq!(result, Err(ErrorKind::BadData));
 }
