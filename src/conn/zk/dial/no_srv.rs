@@ -2,16 +2,13 @@
 
 use std::net::SocketAddr;
 
-use super::resolve::LookupError;
+use super::resolve::{DnsReply, LookupError};
 use crate::model::SrvName;
 
 pub(super) async fn targets(_: SrvName) -> Result<Vec<String>, String> {
     Ok(Vec::new())
 }
 
-pub(super) async fn addresses(
-    _: &str,
-    _: SocketAddr,
-) -> Result<Option<Vec<SocketAddr>>, LookupError> {
-    Ok(None)
+pub(super) async fn addresses(_: &str, _: SocketAddr) -> Result<DnsReply, LookupError> {
+    Ok(DnsReply::UnknownHost)
 }

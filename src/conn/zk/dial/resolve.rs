@@ -216,14 +216,18 @@ impl HostResolver {
             let name = host.name.clone();
             let system = (self.lookup)(host.name.clone());
             let lookup = async move {
-                if let Some(server) = dns_server
-                    && let Some(found) = srv::addresses(&name, server).await?
-                {
-                    return Ok(found);
-                }
+                let reply = match dns_server {
+                    Some(server) => srv::addresses(&name, server).await?,
+                    None => DnsReply::UnknownHost,
+                };
+                let may_exist = match reply {
+                    DnsReply::Found(found) => return Ok(found),
+                    DnsReply::ServerFailure => true,
+                    DnsReply::UnknownHost => false,
+                };
                 let failed = |err| LookupError {
                     why: error_text(&err),
-                    keeps_previous: is_temporary_lookup_error(&err),
+                    keeps_previous: may_exist || is_temporary_lookup_error(&err),
                 };
                 system.await.map_err(failed)
             };
@@ -240,6 +244,14 @@ fn replace_hosts(hosts: &mut Vec<Arc<ResolvedName<SocketAddr>>>, names: Vec<Stri
         known.unwrap_or_else(|| ResolvedName::new(name))
     };
     *hosts = names.into_iter().map(known_or_new).collect();
+}
+
+/// What the DNS server of a `dns-srv://` address says about a host. Without addresses, the system is asked.
+#[cfg_attr(not(feature = "dns-srv"), expect(dead_code, reason = "no such server is asked"))]
+pub(super) enum DnsReply {
+    Found(Vec<SocketAddr>),
+    UnknownHost,
+    ServerFailure,
 }
 
 /// Why a lookup has failed.

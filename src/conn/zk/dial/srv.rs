@@ -11,7 +11,7 @@ use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::RData;
 use tokio::time::timeout;
 
-use super::resolve::LookupError;
+use super::resolve::{DnsReply, LookupError};
 use crate::model::SrvName;
 
 /// The longest time for a lookup, with all retries and search domains.
@@ -44,24 +44,25 @@ pub(super) async fn targets(srv: SrvName) -> Result<Vec<String>, String> {
     if targets.is_empty() { Err("the name has no SRV records".into()) } else { Ok(targets) }
 }
 
-/// Resolves `target`, which is `host:port`, at `dns_server`. Returns `None` if that server does not know the host.
+/// Resolves `target`, which is `host:port`, at `dns_server`.
 pub(super) async fn addresses(
     target: &str,
     dns_server: SocketAddr,
-) -> Result<Option<Vec<SocketAddr>>, LookupError> {
+) -> Result<DnsReply, LookupError> {
     let Some((host, Ok(port))) = target.rsplit_once(':').map(|(host, port)| (host, port.parse()))
     else {
-        return Ok(None);
+        return Ok(DnsReply::UnknownHost);
     };
     let lookup = async { resolver(Some(dns_server))?.lookup_ip(format!("{host}.")).await };
-    let temporary = |err| LookupError { why: explain(&err), keeps_previous: true };
     match timeout(LOOKUP_TIMEOUT, lookup).await.unwrap_or(Err(NetError::Timeout)) {
-        Ok(found) => Ok(Some(found.iter().map(|ip| SocketAddr::new(ip, port)).collect())),
-        Err(err @ NetError::Dns(DnsError::ResponseCode(ResponseCode::ServFail))) => {
-            Err(temporary(err))
+        Ok(found) => {
+            Ok(DnsReply::Found(found.iter().map(|ip| SocketAddr::new(ip, port)).collect()))
         }
-        Err(NetError::Dns(_)) => Ok(None),
-        Err(err) => Err(temporary(err)),
+        Err(NetError::Dns(DnsError::ResponseCode(ResponseCode::ServFail))) => {
+            Ok(DnsReply::ServerFailure)
+        }
+        Err(NetError::Dns(_)) => Ok(DnsReply::UnknownHost),
+        Err(err) => Err(LookupError { why: explain(&err), keeps_previous: true }),
     }
 }
 
@@ -114,6 +115,6 @@ mod tests {
             () = answer(&socket, SERVER_FAILURE) => panic!("the socket has failed"),
             result = addresses("db.example:1", socket.local_addr().unwrap()) => result,
         };
-        assert!(result.is_err_and(|err| err.keeps_previous));
+        assert!(matches!(result, Ok(DnsReply::ServerFailure)));
     }
 }
