@@ -208,7 +208,7 @@ pub async fn register(
     PidNode::new(conn, path.child(&name)).with_contents(contents).hold().await
 }
 
-/// Returns the name of a member's node. It must fit in a DNS label, because it can be part of an SRV target.
+/// Returns the name of a member's node. It must fit in a DNS label, because it becomes a part of a DNS name.
 fn member_name(entry: &ServiceEntry) -> String {
     let ip = entry.ipv4.map(Into::into).or(entry.ipv6.map(std::net::IpAddr::from));
     let host = ip.map(|ip| ip.to_string()).unwrap_or_else(|| entry.host.clone());

@@ -114,7 +114,11 @@ impl<'a> Entries<'a> {
 
     /// Returns the records of the SRV target `label` below this name, or `None` if no entry has that label.
     pub(super) fn target_records(&self, label: &str, kind: Kind) -> Option<Vec<Record>> {
-        let entry = self.iter().find(|entry| address_label(entry).is_some_and(|it| it == label))?;
+        // A service may have thousands of entries, and few share an IPv4 address.
+        let octets: Vec<_> = label.strip_prefix(ADDRESS_PREFIX)?.split('-').take(4).collect();
+        let ipv4 = octets.join(".").parse().ok();
+        let mut candidates = self.iter().filter(|entry| entry.ipv4 == ipv4);
+        let entry = candidates.find(|entry| address_label(entry).is_some_and(|it| it == label))?;
         Some(address_records(entry, kind).collect())
     }
 
