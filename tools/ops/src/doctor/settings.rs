@@ -229,6 +229,7 @@ impl<'a> Settings<'a> {
         let has_provider = |scheme: &str| {
             let class = format!(".{scheme}authenticationprovider");
             ["digest", "ip"].contains(&scheme)
+                || (scheme == "x509" && self.value("secureClientPort").is_some())
                 || providers.clone().any(|(_, it)| it.trim().to_lowercase().ends_with(&class))
         };
         let scheme = schemes.split(',').map(str::trim).find(|it| !has_provider(it))?;

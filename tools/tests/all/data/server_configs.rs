@@ -91,6 +91,12 @@ fn a_tls_port_needs_netty_and_a_port_of_its_own() {
     for (settings, expected) in [
         (format!("secureClientPort=2281\n{netty}"), 0),
         (format!("secureClientPort=2181\n{netty}\n{addresses}"), 0),
+        (
+            format!(
+                "secureClientPort=2281\n{netty}\nenforce.auth.enabled=true\nenforce.auth.schemes=x509"
+            ),
+            0,
+        ),
         (format!("secureClientPort=2181\n{netty}"), 1),
         (format!("secureClientPort=2281\n{}", netty.replace("Netty", "NIO")), 1),
         // A Java property or the class path can make these work.
