@@ -492,17 +492,44 @@ impl DataPrinter<'_> {
         vec![Line::new(line, (field, old, new))]
     }
 
+    /// Returns for each of `items` whether it is masked. So is a line that is indented below a masked one, as in YAML.
+    fn secrets_among(&self, items: &[&str]) -> Vec<bool> {
+        let mut masked_indent = None;
+        let mut is_below_line = false;
+        let is_secret = |item: &&str| {
+            if !std::mem::replace(&mut is_below_line, item.ends_with('\n')) {
+                masked_indent = None;
+            }
+            let text = item.trim();
+            let indent = item.len() - item.trim_start().len();
+            if !text.is_empty() && masked_indent.is_none_or(|masked| indent <= masked) {
+                masked_indent = self.hides("", text).then_some(indent);
+            }
+            !text.is_empty() && masked_indent.is_some()
+        };
+        items.iter().map(is_secret).collect()
+    }
+
     /// Returns a line that begins with `label` for each item that is removed or added.
     fn list_changes(&self, label: &str, old: &[&str], new: &[&str]) -> Vec<Line> {
         let mut lines = Vec::new();
         let diff = TextDiff::configure().timeout(DIFF_TIMEOUT).diff_slices(old, new);
+        let [old_secrets, new_secrets] = [old, new].map(|items| self.secrets_among(items));
         for op in diff.ops().iter().filter(|op| op.tag() != DiffTag::Equal) {
             let removed = old.get(op.old_range()).unwrap_or_default();
             let added = new.get(op.new_range()).unwrap_or_default();
-            for (sign, side, other_side) in [('-', removed, added), ('+', added, removed)] {
-                for (index, item) in side.iter().enumerate() {
+            let sides = [
+                ('-', removed, added, &old_secrets[op.old_range()]),
+                ('+', added, removed, &new_secrets[op.new_range()]),
+            ];
+            for (sign, side, other_side, secrets) in sides {
+                for (index, (item, is_secret)) in side.iter().zip(secrets).enumerate() {
                     let other = other_side.get(index).map_or("", |it| it.trim_end());
-                    let text = self.text("", item.trim_end(), other);
+                    let text = if *is_secret {
+                        "***".into()
+                    } else {
+                        self.unmasked(item.trim_end(), other)
+                    };
                     lines.push(Line::new(format!("{label}{sign} {text}"), item));
                 }
             }
@@ -568,6 +595,8 @@ mod tests {
             set("/a", r#"{"db": {"Password": "canary"}}"#, "{}"),
             set("/a", r#"{"users": [{"password": "canary"}]}"#, r#"{"users": []}"#),
             set("/a", "host: db\npassword: canary\n", ""),
+            set("/a", "password: |\n  canary\nhost: a\n", "password: |\n  other\nhost: a\n"),
+            set("/a", "secrets:\n\n  db:\n    - canary\n", "secrets:\n\n  db:\n    - other\n"),
             set("/db_password", "canary", "other"),
             set("/app/secrets/db", "canary", "other"),
         ] {
