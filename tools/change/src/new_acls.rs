@@ -273,10 +273,19 @@ pub async fn acl_above(conn: &dyn Conn, path: &ZkPath) -> Result<Vec<Acl>> {
 
 /// Returns the ACL from which the missing parents of a `copy` get theirs, below a node with the ACL `above`.
 ///
-/// It is empty if strangers would gain `READ` or `CREATE`, so that those parents inherit.
-pub fn parent_model<'a>(copy: &'a [Acl], above: &[Acl]) -> &'a [Acl] {
-    let gained = permissions(copy, &[]) & (Perms::READ | Perms::CREATE);
-    if permissions(above, &[]).has(gained) { copy } else { &[] }
+/// Strangers gain neither `READ` nor `CREATE` by it. If they may write the copy, it is empty, so that those parents
+/// inherit.
+pub fn parent_model(copy: &[Acl], above: &[Acl]) -> Vec<Acl> {
+    let of_strangers = permissions(copy, &[]);
+    let is_writable = of_strangers & (Perms::WRITE | Perms::CREATE) != Perms::NONE;
+    // Whoever may write a node may create in its missing parents.
+    let gained = of_strangers & Perms::READ | if is_writable { Perms::CREATE } else { Perms::NONE };
+    let of_users: Vec<_> = copy.iter().filter(|entry| entry.scheme != "world").cloned().collect();
+    match (permissions(above, &[]).has(gained), is_writable) {
+        (false, true) => Vec::new(),
+        (false, false) if !of_users.is_empty() => of_users,
+        _ => copy.to_vec(),
+    }
 }
 
 /// What the edits of one cell say about parents.

@@ -112,8 +112,8 @@ pub type Visitor<'a> = &'a mut (dyn FnMut(&Pair) -> Result<()> + Send);
 /// - [Versions](zkcells::tree::Versions) are raised to the source's values, by one write for each missing number.
 /// - A live source is read while it changes. For a state that it really had, pass a `zkcells_data::archive::Cut`.
 /// - Missing ancestors of the target get their data and ACLs from a backup that has them under the same names.
-///   Otherwise their ACLs follow from their children, as in [`create_all`](zkcells::tree::create_all). They get no ACL
-///   if that would open them to strangers below a private node, so that [`NewAcls`](crate::new_acls::NewAcls) applies.
+///   Otherwise their ACLs follow from their children, as in [`create_all`](zkcells::tree::create_all). Below a
+///   protected node, they are not opened to strangers; see [`parent_model`].
 /// - Ephemeral nodes are neither copied nor deleted.
 /// - Containers and TTL nodes become persistent unless the source shows their [mode](Entry::mode), which
 ///   ZooKeeper servers do not. See [`SyncOptions::containers`].
@@ -478,7 +478,7 @@ impl Pass<'_> {
             let mut parent = match self.saved_node(saved_path.clone()).await? {
                 Some(saved) => Entry::new(path, saved.data, Stat::default()).with_acl(saved.acl),
                 None => {
-                    new_parent(path, parent_model(&child_acl, &above)).map_err(CopyError::Skip)?
+                    new_parent(path, &parent_model(&child_acl, &above)).map_err(CopyError::Skip)?
                 }
             };
             if let Some(why) = hidden_acl(&parent) {

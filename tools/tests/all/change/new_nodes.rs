@@ -182,6 +182,27 @@ async fn the_missing_parent_of_a_public_copy_inherits_from_a_private_ancestor() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn strangers_can_create_nothing_in_the_missing_parent_of_a_copy() {
+    let fleet = fleet_with_vault().await;
+    fleet.ok(&format!(
+        r#"{USERS}; sed 's/"root"/"acl":"world","root"/g' cells.json > world.json
+        zk create --acl world:anyone:r,auth::cdrwa /zk/a/readable
+        zk create --acl world:anyone:rw,auth::cdrwa /zk/a/writable"#
+    ));
+    for (number, copy) in ["cp", "cp -r"].into_iter().enumerate() {
+        for (config, source, top) in
+            [("world", "readable", "vault"), ("cells", "writable", "readable")]
+        {
+            let parent = format!("/zk/a/{top}/{number}");
+            fleet.ok(&format!(
+                "{USERS}; zk --config {config}.json {copy} /zk/a/{source} {parent}/x"
+            ));
+            fleet.assert_all(&[(&format!("zk create --acl world:anyone:r {parent}/y"), 1, "")]);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_saved_plan_writes_to_no_node_with_more_readers_than_the_stated_acl() {
     Fleet::start().await.assert_all(&[
         ("zk set -c /zk/a/app/name [42] --save secret.plan", 0, ""),

@@ -65,15 +65,15 @@ impl NewParents {
     }
 
     /// Returns the ACL from which the missing parents of a new node with `acl` get theirs.
-    async fn model<'a>(
+    async fn model(
         &mut self,
         conn: &dyn Conn,
         path: &ZkPath,
-        acl: &'a [Acl],
-    ) -> Result<&'a [Acl], Error> {
+        acl: &[Acl],
+    ) -> Result<Vec<Acl>, Error> {
         let ancestors = std::iter::successors(path.parent(), ZkPath::parent);
         let missing = ancestors.take_while(|it| !acl.is_empty() && self.missing.contains_key(it));
-        let Some(top) = missing.last() else { return Ok(acl) };
+        let Some(top) = missing.last() else { return Ok(acl.to_vec()) };
         let above = match self.above.entry(top) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(unknown) => {
