@@ -101,7 +101,7 @@ module.exports = {
     const path = "/zk/nyc/unanswered";
     const { page, dialog } = await editing(browser, path, settings({ key1: "mine" }));
     await page.press("Review changes");
-    await page.route(/version=0/, (route) => route.fetch().then(() => route.fulfill({ status: 504 })), { times: 1 });
+    await page.route(/czxid=/, (route) => route.fetch().then(() => route.fulfill({ status: 504 })), { times: 1 });
     await page.press("Save");
     await dialog.getByText(/may still be applied|has your text/).waitFor();
     await page.press("Save");

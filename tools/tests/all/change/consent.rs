@@ -213,3 +213,32 @@ async fn without_a_terminal_an_undo_advises_only_what_works() {
         ("ZK_JOURNAL=off zk rm /zk/a/app/dir/leaf; zk undo 1", 1, "on a terminal"),
     ]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_edit_of_several_cells_overwrites_nothing_that_yes_could_not_know() {
+    let edit = "zk edit '/zk/*/app/config' --yes";
+    let rival = r#"echo 'zk patch /zk/a/app/config pool=7; sed -i s/1/2/ "$1"' > rival"#;
+    let lists =
+        r#"zk set /zk/a/app/config '{"l":[1,"a"]}'; zk set /zk/b/app/config '{"l":[1,"b"]}'"#;
+    let resume = "$(grep -o -- '--version .*' errors)";
+    Fleet::start().await.assert_all(&[
+        (&format!("{rival}; VISUAL='sh rival' {edit}"), 1, "another client"),
+        ("zk cat /zk/a/app/config | grep 7; zk cat /zk/b/app/config | grep 1", 0, ""),
+        (&format!("{lists}; {edit}"), 1, "without --yes"),
+        (r#"zk cat /zk/b/app/config | grep -F '[1,"b"]'"#, 0, ""),
+        // A rollback raises the version, with which the user must then continue.
+        (
+            &format!("zk cp /zk/a/app/config /zk/b/app/config; {edit} --check false 2> errors"),
+            1,
+            "",
+        ),
+        (&format!("VISUAL=true {edit} {resume}"), 0, "2 set"),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_diff_of_nodes_that_only_one_cell_has_claims_no_comparison() {
+    let fleet = Fleet::start().await;
+    fleet.ok(r#"sed 's/"b"/"global"/' cells.json > global.json; zk touch -p /zk/a/own/x"#);
+    fleet.assert_all(&[("zk --config global.json diff -r '/zk/*/own'", 0, "nothing to compare")]);
+}

@@ -10,7 +10,7 @@ use tokio::process::Command;
 use zkcells::internal::tree::read_entries;
 use zkcells::tree::Entry;
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Node, Read, ZkPath};
-use zkcells_change::fields::{MissingFields, edits_between, patch};
+use zkcells_change::fields::{FieldEdit, FieldName, MissingFields, edits_between, patch};
 use zkcells_change::plans::{Secrets, differences};
 use zkcells_change::rollout::Edit;
 use zkcells_data::decode::{Compression, MAX_UNPACKED};
@@ -275,11 +275,14 @@ impl Draft {
         // It compares data, because a node that was created again may have the same version.
         let compute = |node: &Entry| match &edits {
             _ if node.data == self.node.data => Ok(data.clone()),
-            _ if !is_pattern => {
+            _ if node.path == self.path || !is_pattern => {
                 *conflict.lock() = Some(node.clone());
                 Err(ErrorKind::BadVersion.into())
             }
             Some(edits) => {
+                if args.plan.confirm.yes {
+                    self.check_lists(node, edits)?;
+                }
                 patch(&node.path, &node.data, edits, MissingFields::ALLOWED).map(Bytes::from)
             }
             None => Err(differs(&node.path, &self.path)),
@@ -294,8 +297,37 @@ impl Draft {
                 Err(self.report_conflict(&current, args.plan.confirm.shown.secrets()).into())
             }
             // A saved plan has the edits.
-            None => Ok(saved? || args.plan.save.is_some()),
+            None if saved.as_ref().is_ok_and(|is_saved| *is_saved || args.plan.save.is_some()) => {
+                Ok(true)
+            }
+            None => {
+                // A rollback restores the data, but not the version with which the user is to continue.
+                if let Ok(node) = context.conn.get(&self.path).await
+                    && node.data == self.node.data
+                {
+                    self.node.stat = node.stat;
+                }
+                saved
+            }
         }
+    }
+
+    /// Fails if one of `edits` replaces an array that has other elements in `node` than the user has seen.
+    fn check_lists(&self, node: &Entry, edits: &[FieldEdit]) -> Result<(), Error> {
+        let is_list = |edit: &&FieldEdit| matches!(edit, FieldEdit::Replace(_, json) if json.starts_with('['));
+        let mut lists = edits.iter().filter(is_list).map(FieldEdit::name);
+        let unseen = edits_between(&self.node.data, &node.data);
+        let differs = |list: &&FieldName| {
+            unseen.as_ref().is_none_or(|unseen| {
+                unseen.iter().any(|it| it.name() == *list && !matches!(it, FieldEdit::Remove(_)))
+            })
+        };
+        let Some(list) = lists.find(differs) else { return Ok(()) };
+        let why = format!(
+            "its {list} differs from that of {}, and would be replaced whole; to review that, run it on a terminal without --yes",
+            self.path
+        );
+        Err(Error::new("", &node.path, ErrorKind::Cancelled).with_detail(why))
     }
 
     /// Shows another client's change, and returns the error for it.

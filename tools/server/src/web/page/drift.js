@@ -107,7 +107,8 @@ const cellTable = (result, drifts, top) => {
   const row = (members, verdict, details = "") => members.length > 0 && { cells: [cellList(members, top), verdict, details] };
   // A cell that has gone down since it was read may have changed.
   const live = cells.filter((cell) => !isDown(cell));
-  const isCertain = live.filter((cell) => !hasErrors(cell)).length > 1;
+  // The global cell need not have any of the nodes.
+  const isCertain = live.filter((cell) => !hasErrors(cell) && cell !== "global").length > 1;
   const rows = groupsOf(live, drifts).flatMap(({ members, deviations }) => {
     if (deviations.length === 0) {
       return [

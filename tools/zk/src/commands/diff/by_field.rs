@@ -194,7 +194,9 @@ pub(super) async fn run(context: &mut Context, args: &DiffArgs) -> Result<(), St
     let is_one_node = paths == 1;
     let mut drifted = 0;
     let mut nodes = Vec::new();
+    let mut is_compared = false;
     for node in fleet.comparison.nodes(&cells) {
+        is_compared |= node.cells().len() > 1 || !node.missing.is_empty();
         let is_same_everywhere = node.is_equal() && node.missing.is_empty();
         if !is_recursive || is_one_node || !is_same_everywhere {
             nodes.push(node);
@@ -227,7 +229,9 @@ pub(super) async fn run(context: &mut Context, args: &DiffArgs) -> Result<(), St
     if fleet.has_children && !is_recursive {
         print_message("children are not compared; add -r for those");
     }
-    if paths > 1 {
+    if paths > 1 && !is_compared {
+        print_message("nothing to compare: no node exists in two cells");
+    } else if paths > 1 {
         print_message(format!("{} compared, {drifted} with drift", counted(paths, "path")));
     }
     Ok(())
