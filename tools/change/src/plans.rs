@@ -501,7 +501,11 @@ impl DataPrinter<'_> {
                 masked_indent = None;
             }
             let text = item.trim();
-            let indent = item.len() - item.trim_start().len();
+            // The items of a list may have the indentation of their key.
+            let indent = item.len() - item.trim_start().len() + usize::from(text.starts_with("- "));
+            if text.starts_with('#') {
+                return masked_indent.is_some_and(|masked| indent > masked) || self.hides("", text);
+            }
             if !text.is_empty() && masked_indent.is_none_or(|masked| indent <= masked) {
                 masked_indent = self.hides("", text).then_some(indent);
             }
@@ -597,6 +601,7 @@ mod tests {
             set("/a", "host: db\npassword: canary\n", ""),
             set("/a", "password: |\n  canary\nhost: a\n", "password: |\n  other\nhost: a\n"),
             set("/a", "secrets:\n\n  db:\n    - canary\n", "secrets:\n\n  db:\n    - other\n"),
+            set("/a", "secrets:\n- canary\nhost: a\n", "secrets:\n- other\nhost: a\n"),
             set("/db_password", "canary", "other"),
             set("/app/secrets/db", "canary", "other"),
         ] {
@@ -604,6 +609,12 @@ mod tests {
             assert!(details(&edit, Secrets::Shown).join("\n").contains("canary"));
             assert!(text.contains("***") && !text.contains("canary"), "{text}");
         }
+    }
+
+    #[test]
+    fn a_comment_about_a_secret_masks_no_other_line() {
+        let edit = set("/a", "db:\n# no password\n  port: 1\n", "db:\n# no password\n  port: 2\n");
+        assert!(details(&edit, Secrets::Masked).concat().contains("port: 2"));
     }
 
     #[test]
