@@ -273,19 +273,20 @@ pub async fn acl_above(conn: &dyn Conn, path: &ZkPath) -> Result<Vec<Acl>> {
 
 /// Returns the ACL from which the missing parents of a `copy` get theirs, below a node with the ACL `above`.
 ///
-/// Strangers gain neither `READ` nor `CREATE` by it. If they may write the copy, it is empty, so that those parents
-/// inherit.
-pub fn parent_model(copy: &[Acl], above: &[Acl]) -> Vec<Acl> {
+/// That is `above` if strangers would otherwise gain `READ` or `CREATE`. It is empty if the parents cannot get `above` as
+/// it is, so that [`NewAcls`] decides.
+pub fn parent_model<'a>(copy: &'a [Acl], above: &'a [Acl]) -> &'a [Acl] {
     let of_strangers = permissions(copy, &[]);
     let is_writable = of_strangers & (Perms::WRITE | Perms::CREATE) != Perms::NONE;
     // Whoever may write a node may create in its missing parents.
     let gained = of_strangers & Perms::READ | if is_writable { Perms::CREATE } else { Perms::NONE };
-    let of_users: Vec<_> = copy.iter().filter(|entry| entry.scheme != "world").cloned().collect();
-    match (permissions(above, &[]).has(gained), is_writable) {
-        (false, true) => Vec::new(),
-        (false, false) if !of_users.is_empty() => of_users,
-        _ => copy.to_vec(),
+    if permissions(above, &[]).has(gained) {
+        return copy;
     }
+    let derived =
+        parent_options(&ZkPath::root(), &CreateOptions::default().with_acl(above.to_vec()));
+    let is_usable = derived.is_ok_and(|it| it.acl == above) && !above.iter().any(Acl::is_hidden);
+    if is_usable { above } else { &[] }
 }
 
 /// What the edits of one cell say about parents.

@@ -478,7 +478,7 @@ impl Pass<'_> {
             let mut parent = match self.saved_node(saved_path.clone()).await? {
                 Some(saved) => Entry::new(path, saved.data, Stat::default()).with_acl(saved.acl),
                 None => {
-                    new_parent(path, &parent_model(&child_acl, &above)).map_err(CopyError::Skip)?
+                    new_parent(path, parent_model(&child_acl, &above)).map_err(CopyError::Skip)?
                 }
             };
             if let Some(why) = hidden_acl(&parent) {

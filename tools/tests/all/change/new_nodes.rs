@@ -203,6 +203,19 @@ async fn strangers_can_create_nothing_in_the_missing_parent_of_a_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_missing_parent_of_a_read_only_copy_belongs_to_the_owner_above() {
+    let fleet = fleet_with_vault().await;
+    for (number, acl) in ["world:anyone:r", "world:anyone:r,ip:192.0.2.1:cdrwa"].iter().enumerate()
+    {
+        fleet.ok(&format!(
+            "{USERS}; zk create --acl {acl} /zk/a/{number}
+            zk cp /zk/a/{number} /zk/a/vault/one/x; zk cp -r /zk/a/{number} /zk/a/vault/tree/x
+            zk rm -r --yes /zk/a/vault/one /zk/a/vault/tree"
+        ));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_saved_plan_writes_to_no_node_with_more_readers_than_the_stated_acl() {
     Fleet::start().await.assert_all(&[
         ("zk set -c /zk/a/app/name [42] --save secret.plan", 0, ""),

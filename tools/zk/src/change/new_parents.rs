@@ -81,6 +81,6 @@ impl NewParents {
                 unknown.insert(above)
             }
         };
-        Ok(parent_model(acl, above))
+        Ok(parent_model(acl, above).to_vec())
     }
 }
