@@ -237,6 +237,23 @@ async fn an_edit_of_several_cells_overwrites_nothing_that_yes_could_not_know() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_edit_of_several_cells_keeps_the_other_fields_of_another_client() {
+    let edit = "zk edit '/zk/*/app/config' --yes";
+    let start = r#"zk set '/zk/*/app/config' '{"p":1,"q":0}' --yes"#;
+    let rival =
+        |edits| format!(r#"echo 'zk patch /zk/a/app/config {edits}; sed -i s/1/2/ "$1"' > rival"#);
+    let result = r#"zk cat /zk/a/app/config | grep '"p":2,"q":7'; zk cat /zk/b/app/config | grep '"p":2,"q":0'"#;
+    let resume = "VISUAL=true zk edit '/zk/*/app/config' --yes $(grep -o -- '--version .*' errors)";
+    let lists = r#"zk set /zk/a/app/config '{"l":[1]}'; zk set /zk/b/app/config '{"l":[2]}'"#;
+    Fleet::start().await.assert_all(&[
+        (&format!("{start}; {}; VISUAL='sh rival' {edit}; {result}", rival("q=7")), 0, ""),
+        (&format!("{start}; {}; VISUAL='sh rival' {edit} 2> errors", rival("p=5 q=7")), 1, ""),
+        (&format!("{resume}; {result}"), 0, ""),
+        (&format!("{lists}; {edit}"), 0, "1 set"),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_diff_of_nodes_that_only_one_cell_has_claims_no_comparison() {
     let fleet = Fleet::start().await;
     fleet.ok(r#"sed 's/"b"/"global"/' cells.json > global.json; zk touch -p /zk/a/own/x"#);

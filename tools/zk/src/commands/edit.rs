@@ -10,7 +10,7 @@ use tokio::process::Command;
 use zkcells::internal::tree::read_entries;
 use zkcells::tree::Entry;
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Node, Read, ZkPath};
-use zkcells_change::fields::{FieldEdit, FieldName, MissingFields, edits_between, patch};
+use zkcells_change::fields::{FieldEdit, MissingFields, edits_between, patch};
 use zkcells_change::plans::{Secrets, differences};
 use zkcells_change::rollout::Edit;
 use zkcells_data::decode::{Compression, MAX_UNPACKED};
@@ -155,6 +155,14 @@ fn differs(path: &ZkPath, edited: &ZkPath) -> Error {
     Error::new("", path, ErrorKind::BadData).with_detail(why)
 }
 
+fn replaces_list(path: &ZkPath, list: &FieldEdit, edited: &ZkPath) -> Error {
+    let why = format!(
+        "its {} differs from that of {edited}, and would be replaced whole; to review that, run it on a terminal without --yes",
+        list.name()
+    );
+    Error::new("", path, ErrorKind::Cancelled).with_detail(why)
+}
+
 /// Runs the editor on the file of `draft`, unless HUP or TERM arrives first. INT is meant for the editor.
 async fn run_editor(draft: &Draft, signals: &mut Signals) -> Result<(), Abort> {
     let from_env = |name| std::env::var(name).ok().filter(|editor| !editor.trim().is_empty());
@@ -273,19 +281,28 @@ impl Draft {
         // `compute` can return only an `Error`, but the report of a conflict needs the other client's data.
         let conflict = Mutex::new(None);
         // It compares data, because a node that was created again may have the same version.
-        let compute = |node: &Entry| match &edits {
-            _ if node.data == self.node.data => Ok(data.clone()),
-            _ if node.path == self.path || !is_pattern => {
-                *conflict.lock() = Some(node.clone());
-                Err(ErrorKind::BadVersion.into())
+        let compute = |node: &Entry| {
+            if node.data == self.node.data {
+                return Ok(data.clone());
             }
-            Some(edits) => {
-                if args.plan.confirm.yes {
-                    self.check_lists(node, edits)?;
-                }
-                patch(&node.path, &node.data, edits, MissingFields::ALLOWED).map(Bytes::from)
+            let edits = edits.as_deref().filter(|_| is_pattern);
+            let merged = edits
+                .map(|edits| patch(&node.path, &node.data, edits, MissingFields::ALLOWED))
+                .transpose()?;
+            let overwritten = merged.as_ref().and_then(|merged| self.overwritten(node, merged));
+            if node.path == self.path && overwritten.as_ref().is_none_or(|it| !it.is_empty())
+                || !is_pattern
+            {
+                *conflict.lock() = Some((node.clone(), merged));
+                return Err(ErrorKind::BadVersion.into());
             }
-            None => Err(differs(&node.path, &self.path)),
+            let is_list = |edit: &&FieldEdit| matches!(edit, FieldEdit::Replace(_, json) if json.starts_with('['));
+            if args.plan.confirm.yes
+                && let Some(list) = overwritten.iter().flatten().find(is_list)
+            {
+                return Err(replaces_list(&node.path, list, &self.path));
+            }
+            merged.map(Bytes::from).ok_or_else(|| differs(&node.path, &self.path))
         };
         let mut planner = Planner::new(context.conn.clone(), &args.plan, &args.path);
         // The user has seen only one of the nodes, and that before the editor opened.
@@ -293,7 +310,13 @@ impl Draft {
         let saved =
             change::data::update(context, planner, matches, args.json_check, &compute).await;
         match conflict.into_inner() {
-            Some(current) => {
+            Some((current, merged)) => {
+                // Otherwise the old values of the other fields would count as edits when the user continues.
+                if let Some(merged) = merged {
+                    let content =
+                        Compression::unpack(&merged).map_or(merged, |(_, content)| content);
+                    fs::write(&self.file, content).map_err(|err| file_error(&self.file, err))?;
+                }
                 Err(self.report_conflict(&current, args.plan.confirm.shown.secrets()).into())
             }
             // A saved plan has the edits.
@@ -312,22 +335,21 @@ impl Draft {
         }
     }
 
-    /// Fails if one of `edits` replaces an array that has other elements in `node` than the user has seen.
-    fn check_lists(&self, node: &Entry, edits: &[FieldEdit]) -> Result<(), Error> {
-        let is_list = |edit: &&FieldEdit| matches!(edit, FieldEdit::Replace(_, json) if json.starts_with('['));
-        let mut lists = edits.iter().filter(is_list).map(FieldEdit::name);
-        let unseen = edits_between(&self.node.data, &node.data);
-        let differs = |list: &&FieldName| {
-            unseen.as_ref().is_none_or(|unseen| {
-                unseen.iter().any(|it| it.name() == *list && !matches!(it, FieldEdit::Remove(_)))
-            })
-        };
-        let Some(list) = lists.find(differs) else { return Ok(()) };
-        let why = format!(
-            "its {list} differs from that of {}, and would be replaced whole; to review that, run it on a terminal without --yes",
-            self.path
-        );
-        Err(Error::new("", &node.path, ErrorKind::Cancelled).with_detail(why))
+    /// Returns the edits from `node` to `merged` that replace a value which the user has not seen, if that can be told.
+    fn overwritten(&self, node: &Entry, merged: &[u8]) -> Option<Vec<FieldEdit>> {
+        let unseen = edits_between(&self.node.data, &node.data)?;
+        // Another cell may lack a field, but in the opened node, that is a change.
+        let unseen = unseen
+            .iter()
+            .filter(|it| node.path == self.path || !matches!(it, FieldEdit::Remove(_)));
+        let pointer = |edit: &FieldEdit| edit.name().pointer() + "/";
+        let unseen: Vec<_> = unseen.map(pointer).collect();
+        let mut edits = edits_between(&node.data, merged)?;
+        edits.retain(|edit| {
+            let own = pointer(edit);
+            unseen.iter().any(|other| other.starts_with(&own) || own.starts_with(other))
+        });
+        Some(edits)
     }
 
     /// Shows another client's change, and returns the error for it.
