@@ -175,7 +175,7 @@ impl Background {
             return Ok(handle);
         }
         // This comes first, because the child of a fork could inherit the lock while it is held.
-        let guard = forkguard::Guard::try_new().map_err(|err| err.to_string())?;
+        let guard = forkguard::Guard::try_new().ok().ok_or("no memory for a fork handler")?;
         FORKS.get_or_init(|| guard);
         let _starting = self.starting.lock();
         if let Some(handle) = self.handle.get() {
