@@ -396,4 +396,34 @@ mod tests {
         assert_eq!(look_up(&resolver).await, Ok(address(1)));
         assert!(look_up(&resolver).await.unwrap_err().contains("not known"));
     }
+
+    #[cfg(feature = "dns-srv")]
+    #[tokio::test]
+    async fn an_srv_target_keeps_its_addresses_unless_its_dns_server_denies_it() {
+        const SERVER_FAILURE: u8 = 2;
+        const NO_SUCH_NAME: u8 = 3;
+        for (code, expected) in [(SERVER_FAILURE, Some(address(1))), (NO_SUCH_NAME, None)] {
+            let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+            let hosts = format!("dns-srv://_zk._tcp.example,dns={}", socket.local_addr().unwrap());
+            let server = tokio::spawn(async move {
+                let mut message = [0; 512];
+                while let Ok((length, client)) = socket.recv_from(&mut message).await {
+                    message[2] |= 0x80;
+                    message[3] = code;
+                    socket.send_to(&message[..length], client).await.unwrap();
+                }
+            });
+            let gone = io::Error::other("failed to lookup: Name or service not known");
+            let lookup = results(vec![Ok(address(1)), Err(gone)]);
+            let resolver = HostResolver::new(&hosts.parse().unwrap(), lookup);
+            let target = ResolvedName::new("db.example:1".into());
+            assert_eq!(resolver.resolve(&target).await, Ok(address(1)));
+            // The caller stops waiting for a slow lookup, so this waits for its result.
+            let mut results = target.last_lookup.subscribe();
+            drop(resolver.resolve(&target).await);
+            results.changed().await.unwrap();
+            assert_eq!(results.borrow().clone().ok(), expected);
+            server.abort();
+        }
+    }
 }

@@ -90,31 +90,3 @@ fn explain(err: &NetError) -> String {
         err => format!("the DNS lookup failed: {err}"),
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use tokio::net::UdpSocket;
-
-    use super::*;
-
-    /// Answers each query with the response code `code`.
-    async fn answer(socket: &UdpSocket, code: u8) {
-        let mut message = [0; 512];
-        while let Ok((length, client)) = socket.recv_from(&mut message).await {
-            message[2] |= 0x80;
-            message[3] = code;
-            socket.send_to(&message[..length], client).await.unwrap();
-        }
-    }
-
-    #[tokio::test]
-    async fn a_failing_server_does_not_deny_a_host() {
-        const SERVER_FAILURE: u8 = 2;
-        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let result = tokio::select! {
-            () = answer(&socket, SERVER_FAILURE) => panic!("the socket has failed"),
-            result = addresses("db.example:1", socket.local_addr().unwrap()) => result,
-        };
-        assert!(matches!(result, Ok(DnsReply::ServerFailure)));
-    }
-}
