@@ -174,6 +174,7 @@ mod group;
 pub(crate) mod inspect;
 mod lock;
 mod origins;
+mod outline;
 mod pid_node;
 mod queue;
 mod queue_lock;

@@ -1,4 +1,4 @@
-//! Finds the element of a stored JSON array from which each element of a value was decoded.
+//! Proposes the element of a stored JSON array from which each element of a value was decoded.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 
@@ -48,17 +48,12 @@ enum Pass {
     Similar,
 }
 
-/// Returns for each of `elements` the element of `stored` from which it was decoded.
+/// Returns for each of `elements` the element of `stored` from which it seems to have been decoded.
 pub(super) fn origins<'j>(
-    elements: impl ExactSizeIterator<Item = Scalars<'j>>,
-    stored: impl ExactSizeIterator<Item = Scalars<'j>>,
+    elements: impl Iterator<Item = Scalars<'j>>,
+    stored: impl Iterator<Item = Scalars<'j>>,
     sequence: Sequence,
 ) -> Vec<Option<Origin>> {
-    let in_order =
-        |count| (0..count).map(|index| Some(Origin { index, is_guess: false })).collect();
-    if sequence == Sequence::List && elements.len() == stored.len() {
-        return in_order(elements.len());
-    }
     let elements: Vec<_> = elements.collect();
     let stored: Vec<_> = stored.collect();
     let written: HashSet<_> = elements.iter().flat_map(each_scalar).collect();
@@ -73,7 +68,7 @@ pub(super) fn origins<'j>(
         && elements.len() == stored.len()
         && elements.iter().zip(&stored).all(|(one, other)| agree(one, other))
     {
-        return in_order(elements.len());
+        return (0..elements.len()).map(|index| Some(Origin { index, is_guess: false })).collect();
     }
     let mut having: HashMap<_, VecDeque<usize>> = HashMap::new();
     for (index, scalars) in stored.iter().enumerate() {
@@ -122,13 +117,11 @@ pub(super) fn origins<'j>(
     // The type has changed the spelling of the others.
     let mut rest = (0..stored.len()).filter(|index| !is_taken[*index]);
     let is_last = origins.iter().filter(|it| it.is_none_or(|it| it.is_guess)).count() == 1;
-    let complete = |(origin, position): (Option<Origin>, usize)| {
+    let complete = |origin: Option<Origin>| {
         let Origin { index, is_guess } =
             origin.or_else(|| Some(Origin { index: rest.next()?, is_guess: true }))?;
-        // Most arrays that cannot be tested keep their order.
-        let is_in_place = sequence != Sequence::Set && index == position;
-        let is_certain = sequence != Sequence::Edited && (is_last || is_in_place);
+        let is_certain = sequence != Sequence::Edited && is_last;
         Some(Origin { index, is_guess: is_guess && !is_certain })
     };
-    origins.into_iter().zip(0..).map(complete).collect()
+    origins.into_iter().map(complete).collect()
 }

@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tracing::{Level, warn};
 
-use super::unknown_fields;
+use super::unknown_fields::{self, Old};
 use super::unwritten::{self, is_unwritten};
 use crate::conn::change::{ChangeOptions, retry_change};
 use crate::conn::scoped::ScopedConn;
@@ -83,8 +83,8 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 ///
 /// Keep the stored name when you rename a field: `#[serde(rename = "old")]`. With an `alias`, an older program adds the
 /// old name again, and the newer one then finds the field twice. A field with `skip_serializing` goes with the next
-/// write, unless it has unknown fields or accepts any JSON, or such fields have more than 64 keys in all. Then use
-/// [`set`](Self::set) to remove it.
+/// write. Only in a struct with `flatten`, where serde does not tell it from `skip_serializing_if`, it stays if it may hold
+/// unknown fields; remove it with [`set`](Self::set) there.
 ///
 /// If an element with unknown fields vanishes while another appears in its array, or with one of its keys, the write
 /// fails with `BadData`, because the element may have been edited. Keep such elements in a map, whose keys identify them.
@@ -362,7 +362,7 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
             }
             let Some(node) = node else { return Ok(data.clone()) };
             let Some(old) = json::parse::<T>(&node.data) else { return Ok(data.clone()) };
-            unknown_fields::keep::<T>(OP, path, &node.data, serde_json::to_vec(&old).ok(), &data)
+            unknown_fields::keep(OP, path, &node.data, Old::new(&node.data, &old), value, &data)
         })
         .await
     }
@@ -404,11 +404,11 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
         let written = self.write(OP, Some(&self.turns), |node| {
             let node = node.filter(|node| !is_unwritten(&node.stat));
             let old = node.map(|node| self.decode(OP, &node.data)).transpose()?;
-            let old_data = old.as_ref().and_then(|old| serde_json::to_vec(old).ok());
+            let before = node.zip(old.as_ref()).and_then(|(node, old)| Old::new(&node.data, old));
             let new = compute(old).map_err(|err| Error::of_caller(OP, path, err))?;
             data = self.encode(OP, &new)?;
             if let Some(node) = node {
-                data = unknown_fields::keep::<T>(OP, path, &node.data, old_data, &data)?;
+                data = unknown_fields::keep(OP, path, &node.data, before, &new, &data)?;
             }
             Ok(data.clone())
         });

@@ -4,7 +4,8 @@
 //!
 //! 1. A field of the *stored* document is unknown if the *old* value, written again, lacks it.
 //! 2. It moves to the same object of the *new* value. Objects correspond by their keys, and the elements of arrays by
-//!    their content, because an index says nothing after an insertion.
+//!    their content, because an index says nothing after an insertion. Where the type may have reordered the stored
+//!    elements, each match is checked by decoding the stored element in the place of the written one.
 //! 3. A type can also read a field that it does not write, such as an alias. So before and after the move, each field
 //!    is dropped that would change what the document decodes to. The unknown fields below it go to the member that the
 //!    type writes in its place.
@@ -16,21 +17,21 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::iter::repeat_n;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 use zkcells_text::json::Members;
 
-use super::origins::{Scalars, Sequence, each_scalar, origins};
+use super::origins::{Origin, Scalars, Sequence, each_scalar, origins};
+use super::outline::{Outline, Writer};
 use crate::model::{Error, ErrorKind, ZkPath};
 
 /// The depth below which values count as text. Serde decodes no deeper, except into a `RawValue`.
 const MAX_DEPTH: usize = 128;
 /// How many bytes may be decoded to tell unknown fields from other spellings of known ones.
 const MAX_TESTED_BYTES: usize = 256 << 20;
-/// How many of them may go to telling apart the fields with one key, of which only some may be known.
-const MAX_SPLIT_BYTES: usize = 1 << 20;
 /// How many levels of arrays are tested for their order. Each can double the size of the test.
 const MAX_ARRAY_LEVELS: usize = 4;
 /// How many members of left-out objects are tested. Each test decodes the whole document.
@@ -53,58 +54,80 @@ enum MergeError {
     )]
     TooManySpellings,
     #[error(
-        "the elements of a set have fields that this type does not know, and cannot be told apart as they are \
-         spelled; add the fields to the type, or rewrite the value with set"
+        "the entries of a set or a map have fields that this type does not know, and cannot be told apart as they \
+         are spelled; add the fields to the type, or rewrite the value with set"
     )]
     Ambiguous,
 }
 
-/// Returns the JSON `new` with the unknown fields of `stored`, or a `BadData` error of `op` on `path`.
-///
-/// `old` is the JSON of the `T` that `stored` decodes to, if that has a JSON form.
+/// The value that stored JSON decodes to, as its type writes it.
+pub(super) struct Old {
+    json: Vec<u8>,
+    outline: Outline,
+}
+
+impl Old {
+    /// Returns `None` if `value`, which was decoded from `stored`, has no JSON form.
+    pub(super) fn new<T: Serialize>(stored: &[u8], value: &T) -> Option<Self> {
+        let json = serde_json::to_vec(value).ok()?;
+        let outline = if json == stored { Outline::default() } else { Outline::of(value) };
+        Some(Old { json, outline })
+    }
+}
+
+/// Returns `new`, the JSON of `value`, with the unknown fields of `stored`, or a `BadData` error of `op` on `path`.
 pub(super) fn keep<T: Serialize + DeserializeOwned>(
     op: &'static str,
     path: &ZkPath,
     stored: &[u8],
-    old: Option<Vec<u8>>,
+    old: Option<Old>,
+    value: &T,
     new: &[u8],
 ) -> Result<Vec<u8>, Error> {
     let failed = |why: String| Error::new(op, path, ErrorKind::BadData).with_detail(why);
     let stored = zkcells_text::decode(stored).map_err(|err| failed(err.into()))?;
-    merge::<T>(stored.as_bytes(), old.as_deref().unwrap_or(new), new)
-        .map_err(|why| failed(why.to_string()))
+    let old = old.unwrap_or_else(|| Old { json: new.to_vec(), outline: Outline::of(value) });
+    merge(stored.as_bytes(), old, value, new).map_err(|why| failed(why.to_string()))
 }
 
 fn merge<T: Serialize + DeserializeOwned>(
     stored: &[u8],
-    old: &[u8],
+    Old { json, outline }: Old,
+    value: &T,
     new: &[u8],
 ) -> Result<Vec<u8>, MergeError> {
-    if stored == old {
+    if stored == json {
         return Ok(new.to_vec());
     }
-    let mut old = Json::parse(old)?;
+    let mut old = Json::parse(&json)?;
+    old.learn_writers(outline);
     let stored = Json::parse(stored)?;
     if let Some(repeated) = rewritten::<T>(&stored.with_repeats(MAX_ARRAY_LEVELS)) {
         old.learn_sequences(&Json::parse(&repeated)?, MAX_ARRAY_LEVELS);
     }
     old.learn_unknown(stored);
     old.drop_known::<T>(true)?;
-    if old.has_guessed_unknown() {
-        return Err(MergeError::Ambiguous);
-    }
     if !old.has_unknown() {
         return Ok(new.to_vec());
     }
+    if !old.has_true_origins::<T>()? {
+        return Err(MergeError::Ambiguous);
+    }
     let mut new = Json::parse(new)?;
+    new.learn_writers(Outline::of(value));
     let mut moves = Moves::default();
     moves.transfer(old, &mut new);
     moves.finish()?;
     new.drop_known::<T>(false)?;
-    if new.has_guessed_unknown() {
+    if !new.has_true_origins::<T>()? {
         return Err(MergeError::ElementReplaced);
     }
     Ok(new.write(&|_, value| Some(value)).into_bytes())
+}
+
+/// Returns a text that is equal for documents that decode to the same `T`.
+fn decoded<T: Serialize + DeserializeOwned>(text: &str) -> Option<String> {
+    Some(Json::parse(&rewritten::<T>(text)?).ok()?.content(Order::Ignored))
 }
 
 /// Returns the JSON of the `T` that `text` decodes to.
@@ -118,8 +141,18 @@ struct Json<'a> {
     kind: Kind<'a>,
     /// How the type treats this value, if it is an array.
     sequence: Sequence,
-    /// Whether it is an element that may have been decoded from another one than it has learned from.
-    has_guessed_origin: bool,
+    /// The type that has written it, if it is an object.
+    writer: Writer,
+    /// Where its unknown fields come from, if neither its key nor its position says so.
+    origin: Option<InferredOrigin<'a>>,
+}
+
+/// The stored value from which a value seems to have been decoded.
+#[derive(Clone, Copy)]
+struct InferredOrigin<'a> {
+    text: &'a str,
+    /// Whether another one fits as well.
+    is_guess: bool,
 }
 
 enum Kind<'a> {
@@ -140,9 +173,8 @@ struct UnknownField<'a> {
     is_left_out: bool,
 }
 
-/// Identifies the fields with one key in the objects with the same known keys, which the type usually treats alike. The
-/// second number tells some of them apart.
-type FieldId = (u64, u64);
+/// Identifies the fields with one key in the objects of one type, which treats them alike.
+type FieldId = u64;
 
 /// The fields that change what a document decodes to, each with the key of which it is an alias, if serde names that.
 type Clashes = HashMap<FieldId, Option<String>>;
@@ -190,7 +222,14 @@ impl<'a> Json<'a> {
     }
 
     fn new(text: &'a str, kind: Kind<'a>) -> Self {
-        Json { text, kind, sequence: Sequence::Unknown, has_guessed_origin: false }
+        Json { text, kind, sequence: Sequence::Unknown, writer: Writer::default(), origin: None }
+    }
+
+    fn learn_writers(&mut self, outline: Outline) {
+        self.writer = outline.writer;
+        for (child, outline) in self.children_mut().zip(outline.children) {
+            child.learn_writers(outline);
+        }
     }
 
     /// Returns the text of the value, in which the arrays of the first `levels` end with their first element again.
@@ -247,23 +286,81 @@ impl<'a> Json<'a> {
         elements.into_iter().flatten().chain(members.into_iter().flatten().map(|(_, value)| value))
     }
 
+    fn children_mut(&mut self) -> impl Iterator<Item = &mut Json<'a>> {
+        let (elements, members) = match &mut self.kind {
+            Kind::Scalar => (None, None),
+            Kind::Array(elements) => (Some(elements), None),
+            Kind::Object { members, .. } => (None, Some(members)),
+        };
+        elements.into_iter().flatten().chain(members.into_iter().flatten().map(|(_, value)| value))
+    }
+
     fn has_unknown(&self) -> bool {
         matches!(&self.kind, Kind::Object { unknown, .. } if !unknown.is_empty())
             || self.children().any(Json::has_unknown)
     }
 
-    fn has_guessed_unknown(&self) -> bool {
-        (self.has_guessed_origin && self.has_unknown())
-            || self.children().any(Json::has_guessed_unknown)
+    /// Returns the outermost values below this one that have unknown fields from an inferred origin.
+    fn with_inferred_origin(&self) -> Vec<(&Json<'a>, InferredOrigin<'a>)> {
+        let mut found = Vec::new();
+        for child in self.children() {
+            match child.origin {
+                Some(origin) => found.extend(child.has_unknown().then_some((child, origin))),
+                None => found.extend(child.with_inferred_origin()),
+            }
+        }
+        found
+    }
+
+    /// Whether each value that has unknown fields from an inferred origin is what that origin decodes to.
+    ///
+    /// If so, the origin can take its place without changing the result. Two values with exchanged origins pass that test
+    /// if both are replaced. So the values are numbered, and each test replaces those whose number has a certain bit.
+    fn has_true_origins<T: Serialize + DeserializeOwned>(&self) -> Result<bool, MergeError> {
+        let mut level = self.with_inferred_origin();
+        let expected = if level.is_empty() { None } else { decoded::<T>(self.text) };
+        let mut tested_bytes = 0;
+        while let Some(last_bit) = level.len().checked_ilog2() {
+            for bit in 0..=last_bit {
+                let numbered = level.iter().zip(1_usize..);
+                let chosen = numbered.filter(|(_, number)| number >> bit & 1 == 1);
+                let chosen: Vec<_> = chosen.map(|(inferred, _)| *inferred).collect();
+                let text = self.with_origins(&chosen).ok_or(MergeError::Invalid)?;
+                tested_bytes += text.len();
+                if tested_bytes > MAX_TESTED_BYTES {
+                    return Err(MergeError::TooManySpellings);
+                }
+                let found = decoded::<T>(&text);
+                if found.is_some() && found == expected {
+                    continue;
+                }
+                // With a random default, the test says nothing, so only the content can show the origin.
+                let is_random = decoded::<T>(&text) != found;
+                if !is_random || chosen.iter().any(|(_, origin)| origin.is_guess) {
+                    return Ok(false);
+                }
+            }
+            level = level.iter().flat_map(|(value, _)| value.with_inferred_origin()).collect();
+        }
+        Ok(true)
+    }
+
+    /// Returns the text of the value, in which `values`, in their order, are replaced by their origins.
+    fn with_origins(&self, values: &[(&Json<'a>, InferredOrigin<'a>)]) -> Option<String> {
+        let mut text = String::new();
+        let mut copied = 0;
+        for (value, origin) in values {
+            let range = self.text.substr_range(value.text)?;
+            text += self.text.get(copied..range.start)?;
+            text += origin.text;
+            copied = range.end;
+        }
+        Some(text + self.text.get(copied..)?)
     }
 
     fn mark_edited(&mut self) {
         self.sequence = Sequence::Edited;
-        match &mut self.kind {
-            Kind::Scalar => {}
-            Kind::Array(elements) => elements.iter_mut().for_each(Json::mark_edited),
-            Kind::Object { members, .. } => members.iter_mut().for_each(|(_, it)| it.mark_edited()),
-        }
+        self.children_mut().for_each(Json::mark_edited);
     }
 
     fn keys(&self) -> impl Iterator<Item = &str> {
@@ -296,6 +393,13 @@ impl<'a> Json<'a> {
                     }
                 }
             }
+            (Kind::Array(elements), Kind::Array(stored))
+                if self.sequence == Sequence::List && elements.len() == stored.len() =>
+            {
+                for (element, stored) in elements.iter_mut().zip(stored) {
+                    element.learn_unknown(stored);
+                }
+            }
             (Kind::Array(elements), Kind::Array(stored)) if stored.iter().any(Json::has_object) => {
                 let origins = origins(
                     elements.iter().map(Json::scalars),
@@ -304,8 +408,10 @@ impl<'a> Json<'a> {
                 );
                 let mut stored: Vec<_> = stored.into_iter().map(Some).collect();
                 for (element, origin) in elements.iter_mut().zip(origins) {
-                    element.has_guessed_origin = origin.is_some_and(|it| it.is_guess);
-                    if let Some(stored) = origin.and_then(|it| stored.get_mut(it.index)?.take()) {
+                    if let Some(Origin { index, is_guess }) = origin
+                        && let Some(stored) = stored.get_mut(index).and_then(Option::take)
+                    {
+                        element.origin = Some(InferredOrigin { text: stored.text, is_guess });
                         element.learn_unknown(stored);
                     }
                 }
@@ -319,11 +425,10 @@ impl<'a> Json<'a> {
         &mut self,
         is_old: bool,
     ) -> Result<(), MergeError> {
-        let decoded =
-            |text: &str| Some(Json::parse(&rewritten::<T>(text)?).ok()?.content(Order::Ignored));
+        let decoded = decoded::<T>;
         let mut ids = Vec::new();
         let mut left_out = HashSet::new();
-        self.retain_unknown(&mut |id, field| {
+        self.retain_unknown(&mut |_, id, field| {
             ids.push(id);
             left_out.extend(field.is_left_out.then_some(id));
             true
@@ -345,42 +450,46 @@ impl<'a> Json<'a> {
         // Usually all are ignored, and otherwise a bisection finds the few that are not.
         let mut ignored: HashSet<FieldId> = HashSet::new();
         let mut clashing = Clashes::new();
-        // A struct's own field is no other spelling of a member.
-        let mut own_fields: HashSet<FieldId> = HashSet::new();
+        // A struct's own field is no other spelling of a member. Each has the name that serde gives it.
+        let mut own_fields: HashMap<FieldId, String> = HashMap::new();
         let mut untested = vec![&ids[..]];
-        let mut split_bytes = 0;
         while let Some(part) = untested.pop().filter(|part| !part.is_empty()) {
             let is_written = |id| ignored.contains(&id) || part.binary_search(&id).is_ok();
             let misfit = |id, text| if left_out.contains(&id) { text } else { MISFIT };
             let with_fields = self.write(&|id, text| is_written(id).then_some(text));
             let fits = is_same(&with_fields)?;
-            if fits && is_same(&self.write(&|id, text| is_written(id).then(|| misfit(id, text))))? {
+            // A field that accepts any JSON still refuses to appear twice.
+            if fits
+                && is_same(&self.write_twice(&|id, text| is_written(id).then(|| misfit(id, text))))?
+            {
                 ignored.extend(part);
-            } else if let Some(halves) = split_between_fields(part) {
-                untested.extend(halves);
-            } else if !fits {
-                let alias_of = duplicate_field::<T>(&with_fields);
-                clashing.extend(part.iter().map(|id| (*id, alias_of.clone())));
-            } else if part.len() > 1 && split_bytes < MAX_SPLIT_BYTES {
-                split_bytes += with_fields.len();
+            } else if let [id] = *part {
+                if fits {
+                    let twice = self.write_twice(&|other, text| (other == id).then_some(text));
+                    own_fields.extend(duplicate_field::<T>(&twice).map(|name| (id, name)));
+                } else {
+                    clashing.insert(id, duplicate_field::<T>(&with_fields));
+                }
+            } else {
                 untested.extend(<[_; 2]>::from(part.split_at(part.len() / 2)));
-            } else if duplicate_field::<T>(&self.write_twice(part[0])).is_some() {
-                own_fields.extend(part);
             }
         }
-        if self.follow_renames(&(&ignored | &own_fields), &clashing)? {
+        let not_renamed = ignored.iter().chain(own_fields.keys()).copied().collect();
+        if self.follow_renames(&not_renamed, &clashing)? {
             return self.drop_known::<T>(is_old);
         }
         let mut objects = BTreeSet::new();
-        self.retain_unknown(&mut |id, field| {
+        self.retain_unknown(&mut |writer, id, field| {
             let is_read = !ignored.contains(&id) && !clashing.contains_key(&id);
-            if is_old && is_read && field.text.starts_with(['{', '[']) {
+            let name = own_fields.get(&id).unwrap_or(&field.key);
+            let may_be_written = writer.skipped.as_ref().is_none_or(|it| it.contains(&&**name));
+            if is_old && is_read && may_be_written && field.text.starts_with(['{', '[']) {
                 objects.insert((id, field.text));
             }
             true
         });
         let left_out = self.with_ignored_member(objects, &mut is_same)?;
-        self.retain_unknown(&mut |id, field| {
+        self.retain_unknown(&mut |_, id, field| {
             field.is_left_out = left_out.contains(&(id, field.text));
             ignored.contains(&id) || field.is_left_out
         });
@@ -394,12 +503,12 @@ impl<'a> Json<'a> {
         is_same: &mut dyn FnMut(&str) -> Result<bool, MergeError>,
     ) -> Result<BTreeSet<(FieldId, &'a str)>, MergeError> {
         // The objects of one field share the test of each member.
-        let mut is_ignored: HashMap<(u64, String), bool> = HashMap::new();
+        let mut is_ignored: HashMap<(FieldId, String), bool> = HashMap::new();
         let mut found = BTreeSet::new();
         for (id, text) in objects {
             let object = Json::parse(text.as_bytes())?;
             for (keys, value) in object.descendants().filter(|(keys, _)| !keys.is_empty()) {
-                let member = (id.0, format!("{keys:?}"));
+                let member = (id, format!("{keys:?}"));
                 if !is_ignored.contains_key(&member) && is_ignored.len() < MAX_TESTED_MEMBERS {
                     let mut misfit = text.to_owned();
                     misfit.replace_range(
@@ -443,7 +552,7 @@ impl<'a> Json<'a> {
         for (_, value) in members.iter_mut() {
             has_rename |= value.follow_renames(ignored, clashing)?;
         }
-        let id_of = field_ids(members);
+        let id_of = field_ids(&self.writer, members);
         let mut added_by_key: BTreeMap<String, Vec<usize>> = BTreeMap::new();
         for index in std::mem::take(added) {
             added_by_key.entry(members[index].0.to_lowercase()).or_default().push(index);
@@ -493,6 +602,10 @@ impl<'a> Json<'a> {
                 unknown.push(field);
                 continue;
             };
+            // A struct may convert a field into a member of another type, but all values of a map have one type.
+            if self.writer.skipped.is_none() {
+                member.origin = Some(InferredOrigin { text: value.text, is_guess: false });
+            }
             member.learn_unknown(value);
             has_rename = true;
             if member.has_unknown() && twins.get(&member.content(Order::Ignored)) > Some(&1) {
@@ -508,16 +621,15 @@ impl<'a> Json<'a> {
             .any(|(keys, value)| others.get(keys).is_some_and(|values| values.contains(value)))
     }
 
-    fn retain_unknown(&mut self, keep: &mut dyn FnMut(FieldId, &mut UnknownField<'a>) -> bool) {
-        match &mut self.kind {
-            Kind::Scalar => {}
-            Kind::Array(elements) => elements.iter_mut().for_each(|it| it.retain_unknown(keep)),
-            Kind::Object { members, unknown, .. } => {
-                let id_of = field_ids(members);
-                unknown.retain_mut(|field| keep(id_of(field), field));
-                members.iter_mut().for_each(|(_, value)| value.retain_unknown(keep));
-            }
+    fn retain_unknown(
+        &mut self,
+        keep: &mut dyn FnMut(&Writer, FieldId, &mut UnknownField<'a>) -> bool,
+    ) {
+        if let Kind::Object { members, unknown, .. } = &mut self.kind {
+            let id_of = field_ids(&self.writer, members);
+            unknown.retain_mut(|field| keep(&self.writer, id_of(field), field));
         }
+        self.children_mut().for_each(|child| child.retain_unknown(keep));
     }
 
     /// Returns the text of the value, with the unknown fields that `choose` selects.
@@ -525,9 +637,9 @@ impl<'a> Json<'a> {
         self.write_copies(choose, 1)
     }
 
-    /// Returns the text of the value with the unknown field `twice`, which only a map accepts.
-    fn write_twice(&self, twice: FieldId) -> String {
-        self.write_copies(&|id, text| (id == twice).then_some(text), 2)
+    /// Returns that text with each selected field twice, unless it is left out. A struct refuses that for its own fields.
+    fn write_twice(&self, choose: Choice<'_, 'a>) -> String {
+        self.write_copies(choose, 2)
     }
 
     fn write_copies(&self, choose: Choice<'_, 'a>, copies: usize) -> String {
@@ -538,12 +650,12 @@ impl<'a> Json<'a> {
                 format!("[{}]", elements.iter().map(write).collect::<Vec<_>>().join(","))
             }
             Kind::Object { members, unknown, .. } => {
-                let id_of = field_ids(members);
+                let id_of = field_ids(&self.writer, members);
                 let known = members.iter().map(|(key, value)| member(key, &write(value)));
                 let kept = unknown
                     .iter()
-                    .filter_map(|it| Some(member(&it.key, choose(id_of(it), it.text)?)))
-                    .flat_map(|text| std::iter::repeat_n(text, copies));
+                    .filter_map(|it| Some((it, member(&it.key, choose(id_of(it), it.text)?))))
+                    .flat_map(|(it, text)| repeat_n(text, if it.is_left_out { 1 } else { copies }));
                 format!("{{{}}}", known.chain(kept).collect::<Vec<_>>().join(","))
             }
         }
@@ -609,25 +721,24 @@ fn member(key: &str, value: &str) -> String {
     format!("{}:{value}", serde_json::Value::from(key))
 }
 
-/// Returns the function that identifies the unknown fields of an object with these `members`.
-fn field_ids(members: &[(String, Json<'_>)]) -> impl Fn(&UnknownField<'_>) -> FieldId + use<> {
-    let mut shape = DefaultHasher::new();
-    members.iter().for_each(|(key, _)| key.hash(&mut shape));
+/// Returns the function that identifies the unknown fields of an object that `writer` has written with these `members`.
+fn field_ids(
+    writer: &Writer,
+    members: &[(String, Json<'_>)],
+) -> impl Fn(&UnknownField<'_>) -> FieldId + use<> {
+    let mut of_type = DefaultHasher::new();
+    writer.id.hash(&mut of_type);
+    let mut of_shape = of_type.clone();
+    // Only its keys show which variant of an untagged enum a struct has flattened.
+    if writer.skipped.is_none() {
+        members.iter().for_each(|(key, _)| key.hash(&mut of_shape));
+    }
     move |field| {
         // Options that a type leaves out give its objects many shapes, which would each need a test.
-        let mut coarse = if field.text == "null" { DefaultHasher::new() } else { shape.clone() };
-        field.key.hash(&mut coarse);
-        let mut fine = shape.clone();
-        field.text.hash(&mut fine);
-        (coarse.finish(), fine.finish())
+        let mut id = if field.text == "null" { of_type.clone() } else { of_shape.clone() };
+        field.key.hash(&mut id);
+        id.finish()
     }
-}
-
-/// Halves the sorted `ids` between two first numbers, unless they have only one.
-fn split_between_fields(ids: &[FieldId]) -> Option<[&[FieldId]; 2]> {
-    let fields: Vec<_> = ids.chunk_by(|one, other| one.0 == other.0).map(<[_]>::len).collect();
-    let middle = fields.iter().take(fields.len() / 2).sum();
-    (middle > 0).then(|| ids.split_at(middle).into())
 }
 
 /// The elements of arrays that have no counterpart so far, each with the number of its array.

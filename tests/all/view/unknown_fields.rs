@@ -435,8 +435,8 @@ async fn a_large_map_that_the_type_never_writes_prevents_no_update() {
     }
     let entries = (0..1000).map(|key| format!(r#""{key}":"{}""#, "v".repeat(300)));
     let stored = format!(r#"{{"n":1,"legacy":{{{}}}}}"#, entries.collect::<Vec<_>>().join(","));
-    let result = edited(&stored, |outer: &mut Outer| outer.n = 2).await;
-    assert_eq!(result.map(|data| data.starts_with(r#"{"n":2,"#)), Ok(true));
+    let migrate = |outer: &mut Outer| *outer = Outer { n: 2, legacy: BTreeMap::new() };
+    assert_eq!(edited(&stored, migrate).await.unwrap(), r#"{"n":2}"#);
 }
 
 #[tokio::test]
@@ -556,4 +556,151 @@ async fn an_array_that_the_type_leaves_out_keeps_its_unknown_fields() {
     assert_eq!(result.unwrap(), r#"{"n":1,"hosts":[{"name":"a","x":1},{"name":"b"}]}"#);
     let result = edited(stored, |outer: &mut Outer| outer.hosts = vec![host("b")]).await;
     assert_eq!(result, Err(ErrorKind::BadData));
+}
+
+#[tokio::test]
+async fn the_elements_of_a_set_never_exchange_their_fields_beside_a_tuple() {
+    type Pair = (Host, BTreeSet<Peer>);
+    for set in [
+        r#"{"address":"::2","x":2},{"address":"::1","x":1}"#,
+        r#"{"ip":"::B","x":2},{"ip":"::A","x":1}"#,
+    ] {
+        let stored = format!(r#"[{{"name":"a"}},[{set}]]"#);
+        assert_eq!(edited(&stored, |_: &mut Pair| {}).await, Err(ErrorKind::BadData), "{set}");
+        let list = edited(&stored, |_: &mut (Host, Vec<Peer>)| {}).await.unwrap();
+        assert!(list.contains(r#""x":2},{"ip""#) && list.ends_with(r#""x":1}]]"#), "{list}");
+    }
+}
+
+#[tokio::test]
+async fn the_elements_of_a_deep_set_never_exchange_their_fields() {
+    type Deep<T> = Vec<Vec<Vec<Vec<T>>>>;
+    let stored = r#"[[[[[{"address":"::2","x":2},{"address":"::1","x":1}]]]]]"#;
+    assert_eq!(edited(stored, |_: &mut Deep<BTreeSet<Peer>>| {}).await, Err(ErrorKind::BadData));
+    assert_eq!(
+        edited(stored, |_: &mut Deep<Vec<Peer>>| {}).await.unwrap(),
+        r#"[[[[[{"ip":"::2","weight":0,"x":2},{"ip":"::1","weight":0,"x":1}]]]]]"#
+    );
+}
+
+#[tokio::test]
+async fn an_element_gets_its_own_fields_or_none_is_written() {
+    let mut rng = fastrand::Rng::with_seed(2);
+    let mut written = 0;
+    for _ in 0..200 {
+        let mut elements = Vec::new();
+        for x in rng.choose_multiple(10..16_u8, 3) {
+            let key = if rng.bool() { "ip" } else { "address" };
+            let ip = if rng.bool() { format!("::{x:x}") } else { format!("::{x:X}") };
+            let weight = if rng.bool() { r#""weight":0,"# } else { "" };
+            elements.push(format!(r#"{{"{key}":"{ip}",{weight}"x":{x}}}"#));
+        }
+        rng.shuffle(&mut elements);
+        let stored = format!("[{}]", elements.join(","));
+        let Ok(data) = edited(&stored, |_: &mut BTreeSet<Peer>| {}).await else { continue };
+        written += 1;
+        for it in serde_json::from_str::<Vec<serde_json::Value>>(&data).unwrap() {
+            let ip = format!("::{:x}", it["x"].as_u64().unwrap());
+            assert_eq!(it["ip"], ip, "{stored} has become {data}");
+        }
+    }
+    assert!(written > 50, "{written}");
+}
+
+#[tokio::test]
+async fn a_field_stays_although_another_variant_knows_its_key() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(tag = "kind")]
+    enum Store {
+        Old {
+            #[serde(default, alias = "dir")]
+            path: String,
+            #[serde(default, skip_serializing)]
+            cost: u32,
+            #[serde(default, skip_serializing_if = "Vec::is_empty")]
+            tags: Vec<String>,
+        },
+        New {
+            path: String,
+        },
+    }
+    let old = |n| format!(r#"{{"kind":"Old","dir":"{n}","cost":{n},"tags":[]}}"#);
+    let new = |n| format!(r#"{{"kind":"New","path":"","dir":"{n}","cost":{n},"tags":[]}}"#);
+    for count in [1, 1000] {
+        let elements = (0..count).flat_map(|n| [old(n), new(n)]);
+        let stored = format!("[{}]", elements.collect::<Vec<_>>().join(","));
+        let data = edited(&stored, |stores: &mut Vec<Store>| {
+            for store in stores {
+                if let Store::Old { cost, .. } = store {
+                    *cost = 0;
+                }
+            }
+        });
+        let expected =
+            (0..count).flat_map(|n| [format!(r#"{{"kind":"Old","path":"{n}"}}"#), new(n)]);
+        assert!(data.await.unwrap() == format!("[{}]", expected.collect::<Vec<_>>().join(",")));
+    }
+}
+
+#[tokio::test]
+async fn a_field_that_the_type_never_writes_goes_with_all_that_it_holds() {
+    #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Outer {
+        n: u32,
+        #[serde(skip_serializing)]
+        legacy: Option<Weight>,
+        #[serde(skip_serializing)]
+        any: Option<serde_json::Value>,
+        #[serde(skip_serializing)]
+        many: BTreeMap<u32, u32>,
+    }
+    let many = (0..100).map(|key| format!(r#""{key}":1"#)).collect::<Vec<_>>().join(",");
+    let stored = format!(r#"{{"legacy":{{"w":7,"x":1}},"any":{{"a":1}},"many":{{{many}}},"x":2}}"#);
+    let migrate = |outer: &mut Outer| *outer = Outer { n: 7, ..Outer::default() };
+    assert_eq!(edited(&stored, migrate).await.unwrap(), r#"{"n":7,"x":2}"#);
+}
+
+#[tokio::test]
+async fn a_flattened_object_that_was_left_out_keeps_its_unknown_fields() {
+    #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Inner {
+        #[serde(skip_serializing_if = "is_default")]
+        limit: Weight,
+    }
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Outer {
+        n: u32,
+        #[serde(flatten)]
+        inner: Inner,
+    }
+    fn is_default(weight: &Weight) -> bool {
+        weight.w == 0
+    }
+    let stored = r#"{"n":1,"limit":{"w":0,"x":5},"y":1}"#;
+    let result = edited(stored, |outer: &mut Outer| outer.n = 2).await;
+    assert_eq!(result.unwrap(), r#"{"n":2,"limit":{"w":0,"x":5},"y":1}"#);
+}
+
+#[tokio::test]
+async fn a_random_default_prevents_no_update() {
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Task {
+        name: String,
+        #[serde(default = "new_id")]
+        id: u64,
+    }
+    fn new_id() -> u64 {
+        static NEXT: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
+        NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed)
+    }
+    let conn = MemoryConn::new();
+    let stored = r#"[{"name":"a","x":"a"},{"name":"b","x":"b"}]"#;
+    conn.create("/n", stored, Mode::Persistent).await.unwrap();
+    TypedNode::<Vec<Task>>::new(conn.clone(), "/n").update(|old| Ok(old.unwrap())).await.unwrap();
+    let data = conn.get("/n").await.unwrap().data;
+    for it in serde_json::from_slice::<Vec<serde_json::Value>>(&data).unwrap() {
+        assert_eq!(it["name"], it["x"]);
+    }
 }
