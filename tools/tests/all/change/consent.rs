@@ -254,6 +254,37 @@ async fn an_edit_of_several_cells_keeps_the_other_fields_of_another_client() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_edit_of_several_cells_keeps_the_comments_of_its_user() {
+    let start = r#"zk set -c '/zk/{a,b}/app/env' "$(printf 'p=1\nq=0')" --yes"#;
+    let edit = "zk edit '/zk/*/app/env' --yes";
+    let fleet = Fleet::start().await;
+    for edits in ["q=7", "p=5 q=7"] {
+        let rival = format!(
+            r#"printf %s 'zk patch /zk/a/app/env {edits}; sed -i "s/p=1/# why\n&/; s/p=1/p=2/" "$1"' > rival"#
+        );
+        fleet.assert_all(&[
+            (&format!("{start}; {rival}; VISUAL='sh rival' {edit} 2> errors"), 1, ""),
+            ("grep 'another client' errors", 0, ""),
+            (&format!("VISUAL=true {edit} $(grep -o -- '--version .*' errors)"), 0, "2 set"),
+        ]);
+        assert_eq!(fleet.ok("zk cat /zk/a/app/env").trim(), "# why\np=2\nq=7");
+        assert_eq!(fleet.ok("zk cat /zk/b/app/env").trim(), "p=2\nq=0");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_edit_of_several_cells_replaces_no_array_in_a_very_different_node() {
+    let others: String = (0..1001).map(|key| format!(r#","k{key}":0"#)).collect();
+    let lists = format!(
+        r#"zk set /zk/a/app/config '{{"l":[1,"a"]}}'; zk set /zk/b/app/config '{{"l":[1,"b"]{others}}}'"#
+    );
+    Fleet::start().await.assert_all(&[
+        (&format!("{lists}; zk edit '/zk/*/app/config' --yes"), 1, "without --yes"),
+        (r#"zk cat /zk/b/app/config | grep -qF '[1,"b"]'"#, 0, ""),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_diff_of_nodes_that_only_one_cell_has_claims_no_comparison() {
     let fleet = Fleet::start().await;
     fleet.ok(r#"sed 's/"b"/"global"/' cells.json > global.json; zk touch -p /zk/a/own/x"#);

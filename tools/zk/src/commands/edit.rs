@@ -44,7 +44,8 @@ If another client changes the data in the meantime, nothing is written. zk shows
 that change, keeps your edits in a file, and shows how to resume.
 
 With wildcards, zk opens the first match. The JSON fields or KEY=VALUE lines that you
-change are then changed in all matches. Other data must be equal in all of them.
+change are then changed in all matches. Other data must be equal in all of them. If you
+change only values, another client's change of other fields is no conflict.
 
 Examples:
   zk edit /zk/nyc/app/config
@@ -157,10 +158,29 @@ fn differs(path: &ZkPath, edited: &ZkPath) -> Error {
 
 fn replaces_list(path: &ZkPath, list: &FieldEdit, edited: &ZkPath) -> Error {
     let why = format!(
-        "its {} differs from that of {edited}, and would be replaced whole; to review that, run it on a terminal without --yes",
+        "its {} would be replaced whole, but you have only seen {edited}; to review that, run it on a terminal without --yes",
         list.name()
     );
     Error::new("", path, ErrorKind::Cancelled).with_detail(why)
+}
+
+/// Returns `data`, a version of `node`, with `edits`.
+fn patched(node: &Entry, data: &[u8], edits: &[FieldEdit]) -> Result<Vec<u8>, Error> {
+    patch(&node.path, data, edits, MissingFields::ALLOWED)
+}
+
+fn unpacked(data: &[u8]) -> Vec<u8> {
+    Compression::unpack(data).map_or_else(|| data.to_vec(), |(_, content)| content)
+}
+
+/// Returns the test whether an edit changes a field of `others`, a part of one, or an object around one.
+fn overlaps(others: &[FieldEdit]) -> impl Fn(&FieldEdit) -> bool + use<> {
+    let pointer = |edit: &FieldEdit| edit.name().pointer() + "/";
+    let others: Vec<_> = others.iter().map(pointer).collect();
+    move |edit| {
+        let own = pointer(edit);
+        others.iter().any(|other| other.starts_with(&own) || own.starts_with(other))
+    }
 }
 
 /// Runs the editor on the file of `draft`, unless HUP or TERM arrives first. INT is meant for the editor.
@@ -276,8 +296,9 @@ impl Draft {
             );
             return Ok(true);
         };
-        let edits = edits_between(&self.node.data, &data);
         let is_pattern = matches.is_pattern;
+        let edits = edits_between(&self.node.data, &data).filter(|_| is_pattern);
+        let edits = edits.as_deref();
         // `compute` can return only an `Error`, but the report of a conflict needs the other client's data.
         let conflict = Mutex::new(None);
         // It compares data, because a node that was created again may have the same version.
@@ -285,24 +306,29 @@ impl Draft {
             if node.data == self.node.data {
                 return Ok(data.clone());
             }
-            let edits = edits.as_deref().filter(|_| is_pattern);
-            let merged = edits
-                .map(|edits| patch(&node.path, &node.data, edits, MissingFields::ALLOWED))
-                .transpose()?;
-            let overwritten = merged.as_ref().and_then(|merged| self.overwritten(node, merged));
-            if node.path == self.path && overwritten.as_ref().is_none_or(|it| !it.is_empty())
-                || !is_pattern
-            {
-                *conflict.lock() = Some((node.clone(), merged));
-                return Err(ErrorKind::BadVersion.into());
+            let merged = edits.map(|edits| patched(node, &node.data, edits)).transpose();
+            let overwritten = || self.overwritten(node, merged.as_ref().ok()?.as_ref()?);
+            if node.path == self.path || !is_pattern {
+                // A merge by field would drop the user's comments.
+                let only_fields = |edits| {
+                    patched(node, &self.node.data, edits)
+                        .is_ok_and(|it| unpacked(&it) == unpacked(&data))
+                };
+                if !edits.is_some_and(only_fields) || overwritten().is_none_or(|it| !it.is_empty())
+                {
+                    *conflict.lock() = Some(node.clone());
+                    return Err(ErrorKind::BadVersion.into());
+                }
+            } else if args.plan.confirm.yes {
+                let overwritten = overwritten();
+                let is_list = |edit: &&FieldEdit| matches!(edit, FieldEdit::Replace(_, json) if json.starts_with('['));
+                if let Some(list) =
+                    overwritten.as_deref().or(edits).into_iter().flatten().find(is_list)
+                {
+                    return Err(replaces_list(&node.path, list, &self.path));
+                }
             }
-            let is_list = |edit: &&FieldEdit| matches!(edit, FieldEdit::Replace(_, json) if json.starts_with('['));
-            if args.plan.confirm.yes
-                && let Some(list) = overwritten.iter().flatten().find(is_list)
-            {
-                return Err(replaces_list(&node.path, list, &self.path));
-            }
-            merged.map(Bytes::from).ok_or_else(|| differs(&node.path, &self.path))
+            merged?.map(Bytes::from).ok_or_else(|| differs(&node.path, &self.path))
         };
         let mut planner = Planner::new(context.conn.clone(), &args.plan, &args.path);
         // The user has seen only one of the nodes, and that before the editor opened.
@@ -310,12 +336,12 @@ impl Draft {
         let saved =
             change::data::update(context, planner, matches, args.json_check, &compute).await;
         match conflict.into_inner() {
-            Some((current, merged)) => {
-                // Otherwise the old values of the other fields would count as edits when the user continues.
-                if let Some(merged) = merged {
-                    let content =
-                        Compression::unpack(&merged).map_or(merged, |(_, content)| content);
-                    fs::write(&self.file, content).map_err(|err| file_error(&self.file, err))?;
+            Some(current) => {
+                // Otherwise the old values of the other client's fields would count as edits when the user continues.
+                if let Some(rebased) = edits.and_then(|edits| self.rebased(&data, edits, &current))
+                {
+                    fs::write(&self.file, unpacked(&rebased))
+                        .map_err(|err| file_error(&self.file, err))?;
                 }
                 Err(self.report_conflict(&current, args.plan.confirm.shown.secrets()).into())
             }
@@ -337,19 +363,20 @@ impl Draft {
 
     /// Returns the edits from `node` to `merged` that replace a value which the user has not seen, if that can be told.
     fn overwritten(&self, node: &Entry, merged: &[u8]) -> Option<Vec<FieldEdit>> {
-        let unseen = edits_between(&self.node.data, &node.data)?;
+        let mut unseen = edits_between(&self.node.data, &node.data)?;
         // Another cell may lack a field, but in the opened node, that is a change.
-        let unseen = unseen
-            .iter()
-            .filter(|it| node.path == self.path || !matches!(it, FieldEdit::Remove(_)));
-        let pointer = |edit: &FieldEdit| edit.name().pointer() + "/";
-        let unseen: Vec<_> = unseen.map(pointer).collect();
+        unseen.retain(|it| node.path == self.path || !matches!(it, FieldEdit::Remove(_)));
         let mut edits = edits_between(&node.data, merged)?;
-        edits.retain(|edit| {
-            let own = pointer(edit);
-            unseen.iter().any(|other| other.starts_with(&own) || own.starts_with(other))
-        });
+        edits.retain(overlaps(&unseen));
         Some(edits)
+    }
+
+    /// Returns `data`, which has the user's `edits`, with the other fields that have changed in `current`.
+    fn rebased(&self, data: &[u8], edits: &[FieldEdit], current: &Entry) -> Option<Vec<u8>> {
+        let mut others = edits_between(&self.node.data, &current.data)?;
+        let is_edited = overlaps(edits);
+        others.retain(|other| !is_edited(other));
+        patched(current, data, &others).ok()
     }
 
     /// Shows another client's change, and returns the error for it.
