@@ -60,6 +60,8 @@ pub(crate) struct View {
     pub(crate) is_for_quotas: bool,
     /// What an advised `zk undo` or `zk apply` needs to reach the same servers.
     pub(crate) server_option: String,
+    /// How to apply the plan without a terminal, if adding `--yes` is not enough.
+    pub(crate) yes_advice: Option<String>,
 }
 
 impl View {

@@ -188,7 +188,7 @@ async fn confirm(
     report::print_plan(context, plan, view, asks && prompt::is_possible(), &masking)?;
     print_message(format!("plan: {}", report::summary(plan, view)));
     if asks {
-        prompt::confirm_plan("apply this plan?").await?;
+        prompt::confirm_plan("apply this plan?", view.yes_advice.as_deref()).await?;
     }
     Ok(())
 }

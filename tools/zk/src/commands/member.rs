@@ -162,7 +162,7 @@ impl RestartArgs {
         if self.dry_run || self.yes {
             return Ok(self.yes);
         }
-        prompt::confirm_plan("apply this plan?").await?;
+        prompt::confirm_plan("apply this plan?", None).await?;
         Ok(true)
     }
 }

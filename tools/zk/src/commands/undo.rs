@@ -466,17 +466,11 @@ async fn undo_round(
     }
     context.count_success();
     // Only the id makes sure that `--yes` means the change that was shown.
-    let with_id = |err: Error| {
-        if args.change.is_none() && err.detail() == Some(prompt::ADD_YES) {
-            return err.with_detail(format!(
-                "nothing was changed; run zk undo {id} --yes, with the same options"
-            ));
-        }
-        err
-    };
+    let yes_advice =
+        args.change.is_none().then(|| format!("run zk undo {id} --yes, with the same options"));
     let mut run = None;
     if !plan.is_empty() || args.confirm.dry_run {
-        let mut view = View::default();
+        let mut view = View { yes_advice, ..View::default() };
         if plan.unconfirmed_nodes() > 0 {
             view.notes
                 .push(format!("reverts {}", counted(plan.unconfirmed_nodes(), "unconfirmed edit")));
@@ -492,11 +486,7 @@ async fn undo_round(
         let mut proposal = Proposal::new(change);
         proposal.consent.always_asks = true;
         proposal.cell_depth = cell_depth();
-        let approved = terminal::approve(context, &*conn, proposal, view, &plan_args);
-        let approved = approved.await.map_err(|stop| match stop {
-            Stop::Failed(err) => with_id(err).into(),
-            other => other,
-        });
+        let approved = terminal::approve(context, &*conn, proposal, view, &plan_args).await;
         let Some(approved) = approved? else { return Ok(ControlFlow::Break(())) };
         let plan = approved.assessed.change().rollout.plan();
         // While the user reviewed the plan, another client may have deleted the nodes of the move that are to stay.
@@ -510,7 +500,7 @@ async fn undo_round(
         }
         run = Some(approved.begin(&*conn).await?);
     } else if asks_if_empty && !args.confirm.yes {
-        prompt::confirm_plan("roll this change back?").await.map_err(with_id)?;
+        prompt::confirm_plan("roll this change back?", yes_advice.as_deref()).await?;
     }
     drop(original);
     file.add_event(&RolloutEvent::RollingBack);

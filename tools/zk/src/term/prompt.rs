@@ -8,9 +8,6 @@ use zkcells::{Error, ErrorKind, Secret};
 use super::progress;
 use crate::sys::terminal;
 
-/// The reason why a plan was only shown.
-pub(crate) const ADD_YES: &str = "nothing was changed; add --yes to apply the plan";
-
 /// Whether a user can see a question and answer it.
 pub(crate) fn is_possible() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
@@ -18,16 +15,18 @@ pub(crate) fn is_possible() -> bool {
 
 /// Asks `question` about a plan that was just printed. Callers skip this with `--yes`.
 ///
+/// Without a terminal, the error gives `advice`, or else says to add `--yes`.
+///
 /// # Errors
 ///
 /// `Cancelled` unless the answer is yes, and without a terminal.
-pub(crate) async fn confirm_plan(question: &str) -> Result<(), Error> {
+pub(crate) async fn confirm_plan(question: &str, advice: Option<&str>) -> Result<(), Error> {
     let why = if !is_possible() {
-        ADD_YES
+        format!("nothing was changed; {}", advice.unwrap_or("add --yes to apply the plan"))
     } else if ask(question).await {
         return Ok(());
     } else {
-        "nothing was changed"
+        "nothing was changed".into()
     };
     Err(Error::from(ErrorKind::Cancelled).with_detail(why))
 }
