@@ -88,11 +88,37 @@ impl NewAcls {
         let ancestors = ancestors.filter(|path| self.is_in_cell(path)).collect();
         let known = read_parent_acls(conn, ancestors).await;
         // Whoever creates the directory of a lock or a queue must be able to delete its children.
-        let is_missing = known.get(dir).is_some_and(Result::is_err);
-        let needed = if is_missing { Perms::DELETE } else { Perms::NONE };
+        let is_new = known.get(dir).is_some_and(Result::is_err);
+        let needed = if is_new { Perms::DELETE } else { Perms::NONE };
         Parents { rule: self, conn, planned: HashMap::new(), known, identities: None, needed }
             .acl_below(dir, dir)
             .await
+    }
+
+    /// Returns what limits the missing parents of copies, of which `top` is the highest.
+    ///
+    /// Nothing does if the stated or configured ACL lets strangers create nodes, because the ACL of a copy is no more open.
+    ///
+    /// # Errors
+    ///
+    /// Those of reading the ACL of the parent of `top`. An unreadable ACL counts as private.
+    ///
+    /// # Cancel safety
+    ///
+    /// It only reads.
+    pub async fn above(&self, conn: &dyn Conn, top: &ZkPath) -> Result<Above> {
+        let stated = Some(self.stated.clone()).filter(|acl| !acl.is_empty());
+        let default = stated.or_else(|| self.cell_of(top)?.acl);
+        let is_open = default.is_some_and(|acl| permissions(&acl, &[]).has(Perms::CREATE));
+        let Some(parent) = top.parent().filter(|parent| !is_open && self.is_in_cell(parent)) else {
+            return Ok(Above::default());
+        };
+        match conn.acl(parent).await {
+            Ok((acl, _)) => Ok(Above(permissions(&acl, &[]))),
+            Err(err) if err.kind() == ErrorKind::NoAuth => Ok(Above(Perms::NONE)),
+            Err(err) if is_missing(&err) => Ok(Above::default()),
+            Err(err) => Err(err),
+        }
     }
 
     /// Gives each create of `plan` that has no ACL the one that applies.
@@ -252,41 +278,28 @@ pub async fn read_parent_acls(conn: &dyn Conn, paths: BTreeSet<ZkPath>) -> Paren
     stream::iter(reads).buffer_unordered(MAX_CONCURRENT_READS).collect().await
 }
 
-/// Returns the ACL of the parent of `path`. It is empty if this client may not read it.
-///
-/// # Errors
-///
-/// Those of a cell that is unavailable.
-///
-/// # Cancel safety
-///
-/// It only reads.
-pub async fn acl_above(conn: &dyn Conn, path: &ZkPath) -> Result<Vec<Acl>> {
-    match conn.acl(path.parent().unwrap_or_else(ZkPath::root)).await {
-        Ok((acl, _)) => Ok(acl),
-        Err(err) if err.kind() == ErrorKind::NoAuth => Ok(Vec::new()),
-        Err(err) if err.is_unavailable() => Err(err),
-        // The root of a cell has no parent.
-        Err(_) => Ok(Acl::open()),
+/// What the node above the missing parents of copies allows strangers. The default allows everything.
+#[derive(Clone, Copy, Debug)]
+pub struct Above(Perms);
+
+impl Default for Above {
+    fn default() -> Self {
+        Above(Perms::ALL)
     }
 }
 
-/// Returns the ACL from which the missing parents of a `copy` get theirs, below a node with the ACL `above`.
-///
-/// That is `above` if strangers would otherwise gain `READ` or `CREATE`. It is empty if the parents cannot get `above` as
-/// it is, so that [`NewAcls`] decides.
-pub fn parent_model<'a>(copy: &'a [Acl], above: &'a [Acl]) -> &'a [Acl] {
-    let of_strangers = permissions(copy, &[]);
-    let is_writable = of_strangers & (Perms::WRITE | Perms::CREATE) != Perms::NONE;
-    // Whoever may write a node may create in its missing parents.
-    let gained = of_strangers & Perms::READ | if is_writable { Perms::CREATE } else { Perms::NONE };
-    if permissions(above, &[]).has(gained) {
-        return copy;
+impl Above {
+    /// Returns the ACL from which the missing parents of a `copy` get theirs.
+    ///
+    /// It is empty if strangers would gain `READ` or `CREATE` by that, so that [`NewAcls::apply`] chooses one.
+    pub fn model(self, copy: &[Acl]) -> &[Acl] {
+        let of_strangers = permissions(copy, &[]);
+        let is_writable = of_strangers & (Perms::WRITE | Perms::CREATE) != Perms::NONE;
+        // Whoever may write a node may create in its missing parents.
+        let gained =
+            of_strangers & Perms::READ | if is_writable { Perms::CREATE } else { Perms::NONE };
+        if self.0.has(gained) { copy } else { &[] }
     }
-    let derived =
-        parent_options(&ZkPath::root(), &CreateOptions::default().with_acl(above.to_vec()));
-    let is_usable = derived.is_ok_and(|it| it.acl == above) && !above.iter().any(Acl::is_hidden);
-    if is_usable { above } else { &[] }
 }
 
 /// What the edits of one cell say about parents.
@@ -390,7 +403,7 @@ impl Parents<'_> {
             };
             self.known.insert(path, read.clone());
             match read {
-                Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoCellRoot) => {}
+                Err(err) if is_missing(&err) => {}
                 read => return read,
             }
         }
@@ -403,6 +416,10 @@ impl Parents<'_> {
         }
         Ok(self.identities.as_deref().unwrap_or_default())
     }
+}
+
+fn is_missing(err: &Error) -> bool {
+    matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoCellRoot)
 }
 
 /// Returns `acl` with its hidden hashes computed from `logins`, unless a password is missing.

@@ -28,7 +28,7 @@ use zkcells_data::sources::{
 
 use self::probe::{Access, PlannedWrites, Prober};
 use crate::batch::COUNTER_STEP;
-use crate::new_acls::{acl_above, parent_model};
+use crate::new_acls::{Above, NewAcls};
 use crate::openness::{is_more_open, is_open, may_replace, reveals};
 use crate::rollout::{
     Edit, MAX_PROBLEMS, Plan, Removal, acl_key, add_acls_to_deletes, after_create, after_set_acl,
@@ -59,8 +59,9 @@ pub struct SyncOptions {
     /// skipped with its subtree if the ACL of its source would give a client more permissions, or leave it without an
     /// administrator. Default: ACLs are copied exactly.
     pub only_restrict: bool,
-    /// With `only_restrict`: whether new copies of open nodes get the open ACL instead, so that they inherit none.
-    pub keeps_open_acls: bool,
+    /// The rule that will be applied to the plan. Copies of open nodes then inherit no ACL, but the missing parents of a
+    /// public copy may; see [`NewAcls::above`]. Default: none.
+    pub new_acls: Option<NewAcls>,
     /// Whether a session without credentials may leave a protected node open to all clients while the plan
     /// is applied. After an interruption it stays open. Default: such a subtree is skipped.
     pub open_temporarily: bool,
@@ -112,8 +113,8 @@ pub type Visitor<'a> = &'a mut (dyn FnMut(&Pair) -> Result<()> + Send);
 /// - [Versions](zkcells::tree::Versions) are raised to the source's values, by one write for each missing number.
 /// - A live source is read while it changes. For a state that it really had, pass a `zkcells_data::archive::Cut`.
 /// - Missing ancestors of the target get their data and ACLs from a backup that has them under the same names.
-///   Otherwise their ACLs follow from their children, as in [`create_all`](zkcells::tree::create_all). Below a
-///   protected node, they are not opened to strangers; see [`parent_model`].
+///   Otherwise their ACLs follow from their children, as in [`create_all`](zkcells::tree::create_all). See also
+///   [`SyncOptions::new_acls`].
 /// - Ephemeral nodes are neither copied nor deleted.
 /// - Containers and TTL nodes become persistent unless the source shows their [mode](Entry::mode), which
 ///   ZooKeeper servers do not. See [`SyncOptions::containers`].
@@ -164,6 +165,7 @@ pub async fn plan_sync(
         let mut scope = compared_scope(source, &target.scope);
         scope.excluded.extend(Reserved::find(Some(target.conn), &scope).await?.subtrees);
         overlap::check(source, target, options).await?;
+        let rule = options.new_acls.as_ref();
         let pass = Pass {
             source,
             target,
@@ -176,6 +178,7 @@ pub async fn plan_sync(
             new_top: None,
             skipped: None,
             lacks_acls: false,
+            keeps_open_acls: rule.is_some_and(|rule| rule.may_inherit(&target.scope.top())),
         };
         pass.run(visit).await
     };
@@ -219,6 +222,8 @@ struct Pass<'a> {
     skipped: Option<ZkPath>,
     /// Whether a node to be deleted was read without its ACL.
     lacks_acls: bool,
+    /// With `only_restrict`: whether new copies of open nodes get the open ACL, so that they inherit none.
+    keeps_open_acls: bool,
 }
 
 /// Why a node of the source is not copied.
@@ -338,7 +343,7 @@ impl Pass<'_> {
     async fn copy(&mut self, mut pair: Pair) -> CopyResult {
         let may_open = self.options.open_temporarily
             || pair.source.as_ref().is_some_and(|source| is_open(&source.acl));
-        if self.options.only_restrict && !(self.options.keeps_open_acls && pair.target.is_none()) {
+        if self.options.only_restrict && !(self.keeps_open_acls && pair.target.is_none()) {
             forget_unneeded_acl(&mut pair)?;
         }
         if let Some(why) = skip_reason(&pair) {
@@ -471,15 +476,16 @@ impl Pass<'_> {
         let mut saved_path = Some(self.source.scope().top());
         let mut child_acl = node.acl.clone();
         let mut planned = Vec::new();
-        let above = acl_above(self.target.conn, &top).await?;
+        let above = match &self.options.new_acls {
+            Some(rule) => rule.above(self.target.conn, &top).await?,
+            None => Above::default(),
+        };
         for path in missing.into_iter().rev() {
             saved_path =
                 saved_path.and_then(|it| it.parent()).filter(|it| it.name() == path.name());
             let mut parent = match self.saved_node(saved_path.clone()).await? {
                 Some(saved) => Entry::new(path, saved.data, Stat::default()).with_acl(saved.acl),
-                None => {
-                    new_parent(path, parent_model(&child_acl, &above)).map_err(CopyError::Skip)?
-                }
+                None => new_parent(path, above.model(&child_acl)).map_err(CopyError::Skip)?,
             };
             if let Some(why) = hidden_acl(&parent) {
                 return Err(CopyError::Skip(why));

@@ -203,6 +203,30 @@ async fn strangers_can_create_nothing_in_the_missing_parent_of_a_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_missing_parent_of_a_copy_is_closed_whatever_the_acl_above_it() {
+    let fleet = fleet_with_vault().await;
+    fleet.ok(&format!(
+        r#"{USERS}; sed 's/"root"/"acl":"world","root"/g' cells.json > world.json
+        zk create --acl auth::cdrw /zk/a/hidden; zk create --acl auth::cdrwa,ip:192.0.2.1:rw /zk/a/mixed"#
+    ));
+    let mut table = Table::default();
+    for (number, copy) in ["cp", "cp -r", "sync --yes", "mv --yes"].into_iter().enumerate() {
+        for config in ["cells", "world"] {
+            for top in ["hidden", "mixed"] {
+                let parent = format!("/zk/a/{top}/{config}{number}");
+                fleet.ok(&format!(
+                    "{USERS}; zk set -c --acl world:anyone:r,auth::cdrwa /zk/a/public word
+                    zk --config {config}.json {copy} /zk/a/public {parent}/deep/x"
+                ));
+                let create = |path| fleet.sh(&format!("zk create --acl world:anyone:r {path}/y")).0;
+                let found = [create(parent.clone()), create(format!("{parent}/deep"))];
+                table.check((copy, config, top), found, [Some(1); 2]);
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_missing_parent_of_a_read_only_copy_belongs_to_the_owner_above() {
     let fleet = fleet_with_vault().await;
     for (number, acl) in ["world:anyone:r", "world:anyone:r,ip:192.0.2.1:cdrwa"].iter().enumerate()

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use zkcells::{Acl, Conn, Error, ErrorKind, ZkPath};
-use zkcells_change::new_acls::{acl_above, parent_model};
+use zkcells_change::new_acls::{Above, NewAcls};
 use zkcells_change::rollout::{Edit, Plan};
 
 use super::planner::Parents;
@@ -18,14 +18,15 @@ pub(super) struct NewParents {
     missing: HashMap<ZkPath, Option<Arc<[Acl]>>>,
     /// The creates of those that the change names.
     named: HashMap<ZkPath, Edit>,
-    /// The ACL of the parent of each highest missing node, once a copy has needed it.
-    above: HashMap<ZkPath, Vec<Acl>>,
+    new_acls: Option<NewAcls>,
+    /// What is above each highest missing node, once a copy has needed it.
+    above: HashMap<ZkPath, Above>,
 }
 
 impl NewParents {
-    pub(super) fn new(missing: BTreeSet<ZkPath>, rule: Parents) -> Self {
+    pub(super) fn new(missing: BTreeSet<ZkPath>, rule: Parents, new_acls: Option<NewAcls>) -> Self {
         let missing = missing.into_iter().map(|path| (path, None)).collect();
-        NewParents { rule, missing, named: HashMap::new(), above: HashMap::new() }
+        NewParents { rule, missing, named: HashMap::new(), new_acls, above: HashMap::new() }
     }
 
     /// Uses those of `creates` that are parents, so that they get their own data.
@@ -73,14 +74,16 @@ impl NewParents {
     ) -> Result<Vec<Acl>, Error> {
         let ancestors = std::iter::successors(path.parent(), ZkPath::parent);
         let missing = ancestors.take_while(|it| !acl.is_empty() && self.missing.contains_key(it));
-        let Some(top) = missing.last() else { return Ok(acl.to_vec()) };
+        let Some((top, new_acls)) = missing.last().zip(self.new_acls.as_ref()) else {
+            return Ok(acl.to_vec());
+        };
         let above = match self.above.entry(top) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(unknown) => {
-                let above = acl_above(conn, unknown.key()).await?;
+                let above = new_acls.above(conn, unknown.key()).await?;
                 unknown.insert(above)
             }
         };
-        Ok(parent_model(acl, above).to_vec())
+        Ok(above.model(acl).to_vec())
     }
 }

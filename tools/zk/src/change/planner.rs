@@ -123,6 +123,8 @@ pub(crate) struct Planner<'a> {
     pub(crate) drops_acls: bool,
     /// The ACL of `--acl`, or empty.
     pub(crate) stated_acl: Vec<Acl>,
+    /// The rule for the missing parents of the copies that [`add_nodes`](Self::add_nodes) creates.
+    pub(crate) rule_of_copies: Option<NewAcls>,
     /// Which cells without edits already have the change.
     unchanged: Unchanged,
     /// The paths that a delete with a check spells out, and that may be gone already.
@@ -154,6 +156,7 @@ impl<'a> Planner<'a> {
             is_for_quotas: false,
             drops_acls: false,
             stated_acl: Vec::new(),
+            rule_of_copies: None,
             unchanged: Unchanged::IfNodeExists,
             named_deletes: Vec::new(),
             deleted_below: Vec::new(),
@@ -395,7 +398,7 @@ impl<'a> Planner<'a> {
         // the creates are then collected, and added after the loop.
         let names_parents = paths.iter().any(|path| missing.contains(path));
         let mut creates = Vec::new();
-        let mut new_parents = NewParents::new(missing, parents);
+        let mut new_parents = NewParents::new(missing, parents, self.rule_of_copies.clone());
         for (position, path) in paths.iter().enumerate() {
             let Some(node) = read else { break };
             progress.add(1);

@@ -59,9 +59,12 @@ impl TreeCopy<'_> {
         if aspects.acl && self.source.as_directory().is_none() {
             planner.refuse_stated_acl()?;
         }
+        let mut options = self.options.clone();
+        options.new_acls = Some(planner.new_acls(context));
+        let copy = TreeCopy { options: &options, ..*self };
         match self.source.as_directory() {
-            Some(directory) => self.plan_directories(context, planner, directory, targets).await,
-            None => self.plan_trees(context, planner, targets).await,
+            Some(directory) => copy.plan_directories(context, planner, directory, targets).await,
+            None => copy.plan_trees(context, planner, targets).await,
         }
     }
 
@@ -88,7 +91,6 @@ impl TreeCopy<'_> {
             return fail_source(planner, err);
         }
         let progress = Progress::new("nodes compared");
-        let new_acls = planner.new_acls(context);
         let mut reads = Vec::new();
         let mut scopes = Vec::new();
         for path in targets {
@@ -107,9 +109,7 @@ impl TreeCopy<'_> {
                 planner.pin_roots(&scope.roots).await;
             }
             scopes.push(scope);
-            let mut options = self.options.clone();
-            options.keeps_open_acls = new_acls.may_inherit(path);
-            reads.push((path.clone(), self.plan_tree(&cut, target, options, &progress)));
+            reads.push((path.clone(), self.plan_tree(&cut, target, &progress)));
         }
         planner.depend_on_scopes(&scopes, Depth::Subtree).await;
         let trees = reads.len();
@@ -147,10 +147,9 @@ impl TreeCopy<'_> {
         &self,
         source: &PendingCut<'_>,
         target: Subtree<'_>,
-        options: SyncOptions,
         progress: &Progress,
     ) -> Result<PlannedSync, Error> {
-        let planned = self.plan_without_mirrors(source, target, options, progress).await;
+        let planned = self.plan_without_mirrors(source, target, progress).await;
         source.wait().await.and(planned)
     }
 
@@ -158,7 +157,6 @@ impl TreeCopy<'_> {
         &self,
         source: &dyn Source,
         mut target: Subtree<'_>,
-        options: SyncOptions,
         progress: &Progress,
     ) -> Result<PlannedSync, Error> {
         let mut mirror_dirs = Vec::new();
@@ -169,7 +167,7 @@ impl TreeCopy<'_> {
             }
             Ok(())
         };
-        let planned = plan_sync(source, &target, &options, &mut visit).await?;
+        let planned = plan_sync(source, &target, self.options, &mut visit).await?;
         let mut copies = Vec::new();
         for dir in mirror_dirs {
             if let Some(copy) = copy_beside(source, &target, &dir).await {
@@ -188,7 +186,7 @@ impl TreeCopy<'_> {
             progress.add(1);
             Ok(())
         };
-        plan_sync(source, &target, &options, &mut count).await
+        plan_sync(source, &target, self.options, &mut count).await
     }
 
     async fn plan_directories(

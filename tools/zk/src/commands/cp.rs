@@ -518,6 +518,7 @@ async fn with_protection(
 async fn read_puts(context: &mut Context, puts: &mut Puts<'_>, mut reader: SourceReader<'_>) {
     let conn = puts.planner.conn.clone();
     let new_acls = puts.planner.new_acls(context);
+    puts.planner.rule_of_copies = Some(new_acls.clone());
     loop {
         let batch = reader.next_batch().await;
         if batch.is_empty() {

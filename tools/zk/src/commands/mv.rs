@@ -185,7 +185,9 @@ impl Moves<'_> {
         if !self.args.no_acl {
             planner.refuse_stated_acl()?;
         }
-        let options = &self.args.options();
+        let mut options = self.args.options();
+        options.new_acls = Some(planner.new_acls(context));
+        let options = &options;
         let progress = &Progress::new("nodes read");
         let reads = self.paths.iter().map(|(from, to)| {
             let read = async move {
