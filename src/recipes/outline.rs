@@ -1,6 +1,7 @@
-//! Records which Rust type writes each object of a value's JSON, and which fields it leaves out.
+//! Records which Rust type writes each object of a value's JSON.
 
 use std::any::type_name;
+use std::collections::{HashMap, HashSet};
 use std::convert::identity;
 use std::fmt::Error;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
@@ -11,41 +12,61 @@ use serde::ser::{
     SerializeTupleStruct, SerializeTupleVariant, Serializer,
 };
 
+/// The most variants of an enum that only their tags tell apart. With more, those strings are data.
+const MAX_TAGS: usize = 16;
+
 /// The type that writes an object.
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 pub(super) struct Writer {
     /// Identifies the type, and its variant.
     pub(super) id: u64,
-    /// The fields that `skip_serializing_if` has left out. `None` for a map, as which serde also writes a struct with
-    /// `flatten`.
-    pub(super) skipped: Option<Vec<&'static str>>,
+    /// Whether it is a struct. Serde writes a struct with `flatten` as a map.
+    pub(super) is_struct: bool,
 }
 
 /// A tree with the structure of a value's JSON.
 #[derive(Default)]
 pub(super) struct Outline {
     pub(super) writer: Writer,
+    /// A hash of this string, or of the members of the type `str`, as which serde writes the tag of an enum.
+    tag: u64,
     /// The elements or members, in the order in which they are written.
     pub(super) children: Vec<Outline>,
 }
 
 impl Outline {
     /// Returns the outline of `value`. It is empty if `value` has no JSON form.
-    pub(super) fn of<T: Serialize + ?Sized>(value: &T) -> Self {
+    pub(super) fn of<T: Serialize>(value: &T) -> Self {
+        let mut outline = Outline::record(value);
+        let mut tags: HashMap<u64, HashSet<u64>> = HashMap::new();
+        outline.visit(&mut |it| _ = tags.entry(it.writer.id).or_default().insert(it.tag));
+        outline.visit(&mut |it| {
+            if tags.get(&it.writer.id).is_some_and(|tags| tags.len() <= MAX_TAGS) {
+                it.writer.id ^= it.tag;
+            }
+        });
+        outline
+    }
+
+    fn record<T: Serialize + ?Sized>(value: &T) -> Self {
         value.serialize(Recorder::new(type_name::<T>())).unwrap_or_default()
+    }
+
+    fn visit(&mut self, visitor: &mut dyn FnMut(&mut Outline)) {
+        visitor(self);
+        self.children.iter_mut().for_each(|child| child.visit(visitor));
     }
 
     /// Returns the object whose only member is named after the variant of this value.
     fn in_variant(self) -> Self {
-        Outline { writer: Writer::default(), children: vec![self] }
+        Outline { children: vec![self], ..Outline::default() }
     }
 }
 
 /// The serializer of one value.
 struct Recorder {
     id: DefaultHasher,
-    /// Whether the value is a string literal, which is how serde writes the tag of an enum.
-    is_tag: bool,
+    tag: DefaultHasher,
     outline: Outline,
 }
 
@@ -53,7 +74,7 @@ impl Recorder {
     fn new(name: &'static str) -> Self {
         let recorder = Recorder {
             id: DefaultHasher::new(),
-            is_tag: name == type_name::<str>(),
+            tag: DefaultHasher::new(),
             outline: Outline::default(),
         };
         recorder.with(name)
@@ -65,9 +86,9 @@ impl Recorder {
     }
 
     fn add<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-        let child = Outline::of(value);
+        let child = Outline::record(value);
         if type_name::<T>() == type_name::<str>() {
-            child.writer.id.hash(&mut self.id);
+            child.tag.hash(&mut self.tag);
         }
         self.outline.children.push(child);
         Ok(())
@@ -75,6 +96,7 @@ impl Recorder {
 
     fn finish(mut self) -> Outline {
         self.outline.writer.id = self.id.finish();
+        self.outline.tag = self.tag.finish();
         self.outline
     }
 }
@@ -121,12 +143,13 @@ impl Serializer for Recorder {
         serialize_unit_variant(&'static str, u32, &'static str);
     }
 
-    fn serialize_str(self, text: &str) -> Result<Outline, Error> {
-        Ok(if self.is_tag { self.with(text).finish() } else { Outline::default() })
+    fn serialize_str(mut self, text: &str) -> Result<Outline, Error> {
+        text.hash(&mut self.tag);
+        Ok(Outline { tag: self.tag.finish(), ..Outline::default() })
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<Outline, Error> {
-        Ok(Outline::of(value))
+        Ok(Outline::record(value))
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(
@@ -134,7 +157,7 @@ impl Serializer for Recorder {
         _: &'static str,
         value: &T,
     ) -> Result<Outline, Error> {
-        Ok(Outline::of(value))
+        Ok(Outline::record(value))
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
@@ -144,7 +167,7 @@ impl Serializer for Recorder {
         _: &'static str,
         value: &T,
     ) -> Result<Outline, Error> {
-        Ok(Outline::of(value).in_variant())
+        Ok(Outline::record(value).in_variant())
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Self, Error> {
@@ -174,7 +197,7 @@ impl Serializer for Recorder {
     }
 
     fn serialize_struct(mut self, name: &'static str, _: usize) -> Result<Self, Error> {
-        self.outline.writer.skipped = Some(Vec::new());
+        self.outline.writer.is_struct = true;
         Ok(self.with(name))
     }
 
@@ -239,7 +262,6 @@ macro_rules! structs {
 
             fn skip_field(&mut self, key: &'static str) -> Result<(), Error> {
                 key.hash(&mut self.id);
-                self.outline.writer.skipped.get_or_insert_default().push(key);
                 Ok(())
             }
 

@@ -21,6 +21,7 @@ use std::iter::repeat_n;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 use serde_json::value::RawValue;
 use zkcells_text::json::Members;
 
@@ -102,6 +103,10 @@ fn merge<T: Serialize + DeserializeOwned>(
     let mut old = Json::parse(&json)?;
     old.learn_writers(outline);
     let stored = Json::parse(stored)?;
+    let stored_text = stored.text;
+    let old_text = old.text;
+    // A default may come from a clock, or be random.
+    let is_random = || decoded::<T>(stored_text) != decoded::<T>(old_text);
     if let Some(repeated) = rewritten::<T>(&stored.with_repeats(MAX_ARRAY_LEVELS)) {
         old.learn_sequences(&Json::parse(&repeated)?, MAX_ARRAY_LEVELS);
     }
@@ -110,7 +115,7 @@ fn merge<T: Serialize + DeserializeOwned>(
     if !old.has_unknown() {
         return Ok(new.to_vec());
     }
-    if !old.has_true_origins::<T>()? {
+    if !old.has_true_origins::<T>(&is_random)? {
         return Err(MergeError::Ambiguous);
     }
     let mut new = Json::parse(new)?;
@@ -119,7 +124,7 @@ fn merge<T: Serialize + DeserializeOwned>(
     moves.transfer(old, &mut new);
     moves.finish()?;
     new.drop_known::<T>(false)?;
-    if !new.has_true_origins::<T>()? {
+    if !new.has_true_origins::<T>(&is_random)? {
         return Err(MergeError::ElementReplaced);
     }
     Ok(new.write(&|_, value| Some(value)).into_bytes())
@@ -173,7 +178,7 @@ struct UnknownField<'a> {
     is_left_out: bool,
 }
 
-/// Identifies the fields with one key in the objects of one type, which treats them alike.
+/// Identifies the fields with one key in the objects of one type and with the same known keys, which it treats alike.
 type FieldId = u64;
 
 /// The fields that change what a document decodes to, each with the key of which it is an alias, if serde names that.
@@ -181,6 +186,18 @@ type Clashes = HashMap<FieldId, Option<String>>;
 
 /// Chooses the text to write for an unknown field that has this id and text; `None` leaves it out.
 type Choice<'c, 'a> = &'c dyn Fn(FieldId, &'a str) -> Option<&'a str>;
+
+/// What a type does with a member of an object that it has left out.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Use {
+    Ignored,
+    /// It reads the member, but no other valid value is known.
+    Read,
+    /// It would write the object if the member had another value.
+    Written,
+    /// It reads another value, and still writes nothing.
+    Discarded,
+}
 
 /// Whether two arrays with the same elements in another order are equal. A set is written in any order.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -316,7 +333,10 @@ impl<'a> Json<'a> {
     ///
     /// If so, the origin can take its place without changing the result. Two values with exchanged origins pass that test
     /// if both are replaced. So the values are numbered, and each test replaces those whose number has a certain bit.
-    fn has_true_origins<T: Serialize + DeserializeOwned>(&self) -> Result<bool, MergeError> {
+    fn has_true_origins<T: Serialize + DeserializeOwned>(
+        &self,
+        is_random: &dyn Fn() -> bool,
+    ) -> Result<bool, MergeError> {
         let mut level = self.with_inferred_origin();
         let expected = if level.is_empty() { None } else { decoded::<T>(self.text) };
         let mut tested_bytes = 0;
@@ -335,8 +355,7 @@ impl<'a> Json<'a> {
                     continue;
                 }
                 // With a random default, the test says nothing, so only the content can show the origin.
-                let is_random = decoded::<T>(&text) != found;
-                if !is_random || chosen.iter().any(|(_, origin)| origin.is_guess) {
+                if chosen.iter().any(|(_, origin)| origin.is_guess) || !is_random() {
                     return Ok(false);
                 }
             }
@@ -428,7 +447,7 @@ impl<'a> Json<'a> {
         let decoded = decoded::<T>;
         let mut ids = Vec::new();
         let mut left_out = HashSet::new();
-        self.retain_unknown(&mut |_, id, field| {
+        self.retain_unknown(&mut |id, field| {
             ids.push(id);
             left_out.extend(field.is_left_out.then_some(id));
             true
@@ -450,8 +469,8 @@ impl<'a> Json<'a> {
         // Usually all are ignored, and otherwise a bisection finds the few that are not.
         let mut ignored: HashSet<FieldId> = HashSet::new();
         let mut clashing = Clashes::new();
-        // A struct's own field is no other spelling of a member. Each has the name that serde gives it.
-        let mut own_fields: HashMap<FieldId, String> = HashMap::new();
+        // A struct's own field is no other spelling of a member.
+        let mut own_fields: HashSet<FieldId> = HashSet::new();
         let mut untested = vec![&ids[..]];
         while let Some(part) = untested.pop().filter(|part| !part.is_empty()) {
             let is_written = |id| ignored.contains(&id) || part.binary_search(&id).is_ok();
@@ -466,7 +485,7 @@ impl<'a> Json<'a> {
             } else if let [id] = *part {
                 if fits {
                     let twice = self.write_twice(&|other, text| (other == id).then_some(text));
-                    own_fields.extend(duplicate_field::<T>(&twice).map(|name| (id, name)));
+                    own_fields.extend(duplicate_field::<T>(&twice).and(Some(id)));
                 } else {
                     clashing.insert(id, duplicate_field::<T>(&with_fields));
                 }
@@ -474,58 +493,81 @@ impl<'a> Json<'a> {
                 untested.extend(<[_; 2]>::from(part.split_at(part.len() / 2)));
             }
         }
-        let not_renamed = ignored.iter().chain(own_fields.keys()).copied().collect();
-        if self.follow_renames(&not_renamed, &clashing)? {
+        if self.follow_renames(&(&ignored | &own_fields), &clashing)? {
             return self.drop_known::<T>(is_old);
         }
         let mut objects = BTreeSet::new();
-        self.retain_unknown(&mut |writer, id, field| {
+        self.retain_unknown(&mut |id, field| {
             let is_read = !ignored.contains(&id) && !clashing.contains_key(&id);
-            let name = own_fields.get(&id).unwrap_or(&field.key);
-            let may_be_written = writer.skipped.as_ref().is_none_or(|it| it.contains(&&**name));
-            if is_old && is_read && may_be_written && field.text.starts_with(['{', '[']) {
+            if is_old && is_read && field.text.starts_with(['{', '[']) {
                 objects.insert((id, field.text));
             }
             true
         });
-        let left_out = self.with_ignored_member(objects, &mut is_same)?;
-        self.retain_unknown(&mut |_, id, field| {
+        let left_out = self.left_out::<T>(objects, &mut is_same)?;
+        self.retain_unknown(&mut |id, field| {
             field.is_left_out = left_out.contains(&(id, field.text));
             ignored.contains(&id) || field.is_left_out
         });
         Ok(())
     }
 
-    /// Returns those of `objects`, which are fields that this value lacks, below which the type may ignore a member.
-    fn with_ignored_member(
+    /// Returns those of `objects`, which are fields that this value lacks, that must stay for an unknown member.
+    ///
+    /// An object does not stay if the type shows that it never writes it, as with `skip_serializing`.
+    fn left_out<T: DeserializeOwned>(
         &self,
         objects: BTreeSet<(FieldId, &'a str)>,
         is_same: &mut dyn FnMut(&str) -> Result<bool, MergeError>,
     ) -> Result<BTreeSet<(FieldId, &'a str)>, MergeError> {
         // The objects of one field share the test of each member.
-        let mut is_ignored: HashMap<(FieldId, String), bool> = HashMap::new();
+        let mut uses: HashMap<(FieldId, String), Use> = HashMap::new();
         let mut found = BTreeSet::new();
         for (id, text) in objects {
             let object = Json::parse(text.as_bytes())?;
-            for (keys, value) in object.descendants().filter(|(keys, _)| !keys.is_empty()) {
+            let mut own_uses = HashSet::new();
+            for (keys, value) in object.descendants() {
                 let member = (id, format!("{keys:?}"));
-                if !is_ignored.contains_key(&member) && is_ignored.len() < MAX_TESTED_MEMBERS {
-                    let mut misfit = text.to_owned();
-                    misfit.replace_range(
-                        text.substr_range(value.text).ok_or(MergeError::Invalid)?,
-                        MISFIT,
-                    );
-                    let document =
-                        self.write(&|other, it| (other == id && it == text).then_some(&misfit));
-                    is_ignored.insert(member.clone(), is_same(&document)?);
+                if !uses.contains_key(&member) && uses.len() < MAX_TESTED_MEMBERS {
+                    let range = text.substr_range(value.text).ok_or(MergeError::Invalid)?;
+                    let document = |replacement: &str| {
+                        let mut changed = text.to_owned();
+                        changed.replace_range(range, replacement);
+                        self.write(&|other, it| (other == id && it == text).then_some(&changed))
+                    };
+                    let found = match value.other_scalar().map(|other| document(&other)) {
+                        _ if is_same(&document(MISFIT))? => {
+                            if keys.is_empty() {
+                                Use::Discarded
+                            } else {
+                                Use::Ignored
+                            }
+                        }
+                        Some(other) if is_same(&other)? => Use::Discarded,
+                        Some(other) if serde_json::from_str::<T>(&other).is_ok() => Use::Written,
+                        _ => Use::Read,
+                    };
+                    uses.insert(member.clone(), found);
                 }
-                if is_ignored.get(&member) != Some(&false) {
-                    found.insert((id, text));
-                    break;
-                }
+                own_uses.insert(uses.get(&member).copied().unwrap_or(Use::Ignored));
+            }
+            let is_discarded =
+                own_uses.contains(&Use::Discarded) && !own_uses.contains(&Use::Written);
+            if own_uses.contains(&Use::Ignored) && !is_discarded {
+                found.insert((id, text));
             }
         }
         Ok(found)
+    }
+
+    /// Returns another value of the same kind, if this is a boolean, a number or a string.
+    fn other_scalar(&self) -> Option<String> {
+        Some(match serde_json::from_str(self.text).ok()? {
+            Value::Bool(value) => (!value).to_string(),
+            Value::Number(number) => if number.as_f64() == Some(1.0) { "2" } else { "1" }.into(),
+            Value::String(text) => Value::from(text + "x").to_string(),
+            _ => return None,
+        })
     }
 
     /// Replaces each field that the type writes under another key by the unknown fields below it. Returns whether there
@@ -552,7 +594,7 @@ impl<'a> Json<'a> {
         for (_, value) in members.iter_mut() {
             has_rename |= value.follow_renames(ignored, clashing)?;
         }
-        let id_of = field_ids(&self.writer, members);
+        let id_of = field_ids(self.writer, members);
         let mut added_by_key: BTreeMap<String, Vec<usize>> = BTreeMap::new();
         for index in std::mem::take(added) {
             added_by_key.entry(members[index].0.to_lowercase()).or_default().push(index);
@@ -603,7 +645,7 @@ impl<'a> Json<'a> {
                 continue;
             };
             // A struct may convert a field into a member of another type, but all values of a map have one type.
-            if self.writer.skipped.is_none() {
+            if !self.writer.is_struct {
                 member.origin = Some(InferredOrigin { text: value.text, is_guess: false });
             }
             member.learn_unknown(value);
@@ -621,13 +663,10 @@ impl<'a> Json<'a> {
             .any(|(keys, value)| others.get(keys).is_some_and(|values| values.contains(value)))
     }
 
-    fn retain_unknown(
-        &mut self,
-        keep: &mut dyn FnMut(&Writer, FieldId, &mut UnknownField<'a>) -> bool,
-    ) {
+    fn retain_unknown(&mut self, keep: &mut dyn FnMut(FieldId, &mut UnknownField<'a>) -> bool) {
         if let Kind::Object { members, unknown, .. } = &mut self.kind {
-            let id_of = field_ids(&self.writer, members);
-            unknown.retain_mut(|field| keep(&self.writer, id_of(field), field));
+            let id_of = field_ids(self.writer, members);
+            unknown.retain_mut(|field| keep(id_of(field), field));
         }
         self.children_mut().for_each(|child| child.retain_unknown(keep));
     }
@@ -650,7 +689,7 @@ impl<'a> Json<'a> {
                 format!("[{}]", elements.iter().map(write).collect::<Vec<_>>().join(","))
             }
             Kind::Object { members, unknown, .. } => {
-                let id_of = field_ids(&self.writer, members);
+                let id_of = field_ids(self.writer, members);
                 let known = members.iter().map(|(key, value)| member(key, &write(value)));
                 let kept = unknown
                     .iter()
@@ -703,7 +742,7 @@ impl<'a> Json<'a> {
         let mut scalars = Scalars::new();
         for (keys, value) in self.descendants().filter(|(_, it)| matches!(it.kind, Kind::Scalar)) {
             // This removes differences of spelling, as in escapes and in `1.0`.
-            let parsed = serde_json::from_str::<serde_json::Value>(value.text);
+            let parsed = serde_json::from_str::<Value>(value.text);
             let text = parsed.map_or_else(|_| value.text.to_owned(), |it| it.to_string());
             scalars.entry(keys).or_default().insert(text.trim_end_matches(".0").to_owned());
         }
@@ -718,21 +757,19 @@ fn duplicate_field<T: DeserializeOwned>(text: &str) -> Option<String> {
 }
 
 fn member(key: &str, value: &str) -> String {
-    format!("{}:{value}", serde_json::Value::from(key))
+    format!("{}:{value}", Value::from(key))
 }
 
 /// Returns the function that identifies the unknown fields of an object that `writer` has written with these `members`.
 fn field_ids(
-    writer: &Writer,
+    writer: Writer,
     members: &[(String, Json<'_>)],
 ) -> impl Fn(&UnknownField<'_>) -> FieldId + use<> {
     let mut of_type = DefaultHasher::new();
     writer.id.hash(&mut of_type);
     let mut of_shape = of_type.clone();
-    // Only its keys show which variant of an untagged enum a struct has flattened.
-    if writer.skipped.is_none() {
-        members.iter().for_each(|(key, _)| key.hash(&mut of_shape));
-    }
+    // An alias clashes only where its field is written, and only the keys show a flattened untagged enum.
+    members.iter().for_each(|(key, _)| key.hash(&mut of_shape));
     move |field| {
         // Options that a type leaves out give its objects many shapes, which would each need a test.
         let mut id = if field.text == "null" { of_type.clone() } else { of_shape.clone() };

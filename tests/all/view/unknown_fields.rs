@@ -704,3 +704,71 @@ async fn a_random_default_prevents_no_update() {
         assert_eq!(it["name"], it["x"]);
     }
 }
+
+#[tokio::test]
+async fn a_default_from_a_clock_prevents_no_update() {
+    use std::sync::atomic::{AtomicU64, Ordering};
+    static CLOCK: AtomicU64 = AtomicU64::new(0);
+    #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+    struct Task {
+        name: String,
+        #[serde(default = "now")]
+        at: u64,
+    }
+    fn now() -> u64 {
+        CLOCK.load(Ordering::Relaxed)
+    }
+    let conn = MemoryConn::new();
+    let stored = r#"[{"name":"b","x":2},{"name":"a","x":1}]"#;
+    conn.create("/n", stored, Mode::Persistent).await.unwrap();
+    let node = TypedNode::<BTreeSet<Task>>::new(conn.clone(), "/n");
+    let slow = node.update(|old| {
+        CLOCK.fetch_add(1, Ordering::Relaxed);
+        Ok(old.unwrap())
+    });
+    slow.await.unwrap();
+    let expected = r#"[{"name":"a","at":0,"x":1},{"name":"b","at":0,"x":2}]"#;
+    assert_eq!(conn.get("/n").await.unwrap().data, expected);
+}
+
+#[derive(Debug, PartialEq, Deserialize)]
+struct ByHand {
+    name: String,
+    #[serde(default, alias = "old")]
+    limit: Weight,
+}
+
+impl Serialize for ByHand {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        use serde::ser::SerializeStruct as _;
+        let mut fields = serializer.serialize_struct("ByHand", 2)?;
+        fields.serialize_field("name", self.name.as_str())?;
+        if self.limit.w != 0 {
+            fields.serialize_field("limit", &self.limit)?;
+        }
+        fields.end()
+    }
+}
+
+#[tokio::test]
+async fn a_type_with_its_own_serializer_keeps_the_unknown_fields_of_many_elements() {
+    let elements = (0..3000).map(|n| format!(r#"{{"name":"{n}","limit":{{"w":0,"x":{n}}}}}"#));
+    let stored = format!("[{}]", elements.collect::<Vec<_>>().join(","));
+    assert!(edited(&stored, |_: &mut Vec<ByHand>| {}).await == Ok(stored.clone()));
+}
+
+#[tokio::test]
+async fn an_alias_keeps_its_unknown_fields_whether_or_not_it_is_left_out() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Outer {
+        #[serde(flatten)]
+        inner: ByHand,
+        #[serde(default)]
+        other: Weight,
+    }
+    let stored = r#"[{"name":"a","old":{"w":3,"x":1}},{"name":"b","old":{"x":2}}]"#;
+    assert_eq!(
+        edited(stored, |_: &mut Vec<Outer>| {}).await.unwrap(),
+        r#"[{"name":"a","limit":{"w":3,"x":1},"other":{"w":0}},{"name":"b","other":{"w":0},"old":{"x":2}}]"#
+    );
+}
