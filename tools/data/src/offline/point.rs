@@ -47,10 +47,11 @@ impl FromStr for Point {
         let time =
             time.and_then(|time| time.try_into().map_err(|err: jiff::Error| err.to_string()));
         time.map(Point::Time).map_err(|why| {
-        format!(
-            "expected a zxid such as 0x10000002a, or a time such as 10m, '2026-03-01 14:30:00' or 2026-03-01T13:30:00Z ({why})"
-        )
-    })
+            format!(
+                "expected a zxid such as 0x10000002a, or a time such as 10m, '2026-03-01 14:30:00' or \
+                 2026-03-01T13:30:00Z ({why})"
+            )
+        })
     }
 }
 
