@@ -83,8 +83,9 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 ///
 /// Keep the stored name when you rename a field: `#[serde(rename = "old")]`. With an `alias`, an older program adds the
 /// old name again, and the newer one then finds the field twice. A field with `skip_serializing` goes with the next
-/// write. If it has unknown fields, that needs a known member which accepts another number, boolean or string, because
-/// nothing else tells it from a default that `skip_serializing_if` omits. Otherwise, remove it with [`set`](Self::set).
+/// write. Serde does not tell it from a default that `skip_serializing_if` omits, so other values are tried for up to 64
+/// members. If none accepts another number, boolean or string, a field that may hold unknown ones stays until a
+/// [`set`](Self::set).
 ///
 /// If an element with unknown fields vanishes while another appears in its array, or with one of its keys, the write
 /// fails with `BadData`, because the element may have been edited. Keep such elements in a map, whose keys identify them.

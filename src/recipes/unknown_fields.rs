@@ -523,6 +523,9 @@ impl<'a> Json<'a> {
         // The objects of one field share the test of each member.
         let mut uses: HashMap<(FieldId, String), Use> = HashMap::new();
         let mut found = BTreeSet::new();
+        // A large map must not use up the tests of the others.
+        let mut objects = Vec::from_iter(objects);
+        objects.sort_by_key(|(_, text)| text.len());
         for (id, text) in objects {
             let object = Json::parse(text.as_bytes())?;
             let mut own_uses = HashSet::new();
