@@ -253,6 +253,11 @@ impl Context {
         self.tally.differences += 1;
     }
 
+    /// Whether a difference or a skipped part was counted.
+    pub(super) fn has_differences(&self) -> bool {
+        self.tally.differences > 0
+    }
+
     /// Whether an error was reported, other than that a cell is unavailable.
     pub(super) fn has_failed(&self) -> bool {
         self.tally.failed > 0

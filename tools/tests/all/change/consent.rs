@@ -7,6 +7,7 @@ use zkcells::{ConnExt as _, Mode, Version, tree};
 use zkcells_testkit::proxy::Direction;
 
 use super::subcommands::{Fleet, while_asking};
+use crate::support::table::Table;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_repeated_rollout_first_checks_the_cells_that_have_the_change() {
@@ -268,7 +269,7 @@ async fn an_edit_of_several_cells_keeps_the_comments_of_its_user() {
             (&format!("VISUAL=true {edit} $(grep -o -- '--version .*' errors)"), 0, "2 set"),
         ]);
         assert_eq!(fleet.ok("zk cat /zk/a/app/env").trim(), "# why\np=2\nq=7");
-        assert_eq!(fleet.ok("zk cat /zk/b/app/env").trim(), "p=2\nq=0");
+        assert_eq!(fleet.ok("zk cat /zk/b/app/env").trim(), "# why\np=2\nq=0");
     }
 }
 
@@ -281,6 +282,76 @@ async fn an_edit_of_several_cells_replaces_no_array_in_a_very_different_node() {
     Fleet::start().await.assert_all(&[
         (&format!("{lists}; zk edit '/zk/*/app/config' --yes"), 1, "without --yes"),
         (r#"zk cat /zk/b/app/config | grep -qF '[1,"b"]'"#, 0, ""),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_resumed_edit_changes_exactly_the_fields_that_its_user_has_changed() {
+    let fleet = Fleet::start().await;
+    let data = |site, p, q| format!(r#"{{"db":{{"host":"{site}","p":{p}}},"q":{q}}}"#);
+    let edit = "zk edit '/zk/*/app/config'";
+    let rival = |edits: &str| {
+        format!(
+            r#"echo 'zk patch /zk/a/app/config {edits}; sed -i s/1/2/g "$1"' > rival; VISUAL='sh rival'"#
+        )
+    };
+    let deny_a = "zk acl set ip:127.0.0.1:a /zk/a/app/config --yes";
+    let allow_a = "zk acl set world:anyone:cdrwa /zk/a/app/config --yes";
+    let edit_all = "VISUAL='sed -i s/1/2/g'";
+    let mut table = Table::default();
+    for (first, code, between) in [
+        // The first match is another one in the second run.
+        (format!("{deny_a}; {edit_all} {edit} --yes"), 1, allow_a),
+        (format!("{deny_a}; {edit_all} {edit} --yes --partial"), 3, allow_a),
+        // The other client has made one of the edits, too.
+        (format!("{} {edit} --yes", rival("db.p=2 q=5")), 1, ":"),
+        (format!("{} {edit} --yes", rival("--remove db")), 1, ":"),
+    ] {
+        fleet.ok(&format!(
+            "zk set /zk/a/app/config '{}'; zk set /zk/b/app/config '{}'",
+            data("a", 1, 1),
+            data("b", 1, 1)
+        ));
+        let resume = "$(grep -o -- '--version .*' errors)";
+        let second = format!("{between}; VISUAL=true {edit} --yes {resume}");
+        let codes = [fleet.sh(&format!("{first} 2> errors")).0, fleet.sh(&second).0];
+        let stored = ["a", "b"].map(|cell| fleet.ok(&format!("zk cat /zk/{cell}/app/config")));
+        let parse = |text: &str| serde_json::from_str::<serde_json::Value>(text).unwrap();
+        let a = parse(&stored[0]);
+        table.check(
+            &first,
+            (codes, a["db"]["p"].as_u64(), a["db"]["host"] == "b", parse(&stored[1])),
+            ([Some(code), Some(0)], Some(2), false, parse(&data("b", 2, 2))),
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_edit_that_was_not_confirmed_resumes_after_the_change_of_another_client() {
+    let edit = "zk edit '/zk/*/app/config'";
+    let start = r#"zk set '/zk/*/app/config' '{"p":1,"q":0}' --yes"#;
+    let rival = r#"echo 'zk patch /zk/a/app/config q=7; sed -i s/1/2/ "$1"' > rival"#;
+    Fleet::start().await.assert_all(&[
+        (&format!("{start}; {rival}; VISUAL='sh rival' {edit} 2> errors"), 1, ""),
+        (&format!("VISUAL=true {edit} --yes $(grep -o -- '--version .*' errors)"), 0, "2 set"),
+        (r#"zk cat /zk/a/app/config | grep '"p":2,"q":7'"#, 0, ""),
+        (r#"zk cat /zk/b/app/config | grep '"p":2,"q":0'"#, 0, ""),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_edit_of_several_cells_replaces_no_object_that_only_another_cell_has() {
+    let start =
+        r#"zk set /zk/a/app/config '{"x":0}'; zk set /zk/b/app/config '{"x":0,"db":{"host":"b"}}'"#;
+    let add = |key| {
+        format!(
+            r#"echo '{{"x":0,"{key}":{{"p":2}}}}' > new; VISUAL='cp new' zk edit '/zk/*/app/config' --yes"#
+        )
+    };
+    Fleet::start().await.assert_all(&[
+        (&format!("{start}; {}", add("db")), 1, "without --yes"),
+        (&add("other"), 0, "2 set"),
+        ("zk cat /zk/b/app/config | grep host", 0, ""),
     ]);
 }
 

@@ -224,7 +224,8 @@ impl<'a> Planner<'a> {
         }
         Err(Stop::usage(
             "--acl",
-            "a copy keeps the ACLs of its source; add --no-acl to replace them",
+            "a copy keeps the ACLs of its source; add --no-acl to replace them, \
+             or create its missing parents first with zk touch -p --acl",
         ))
     }
 

@@ -1,21 +1,26 @@
 //! `zk edit`: changes the data of a node in an editor. Edits that were not written stay in a file.
 
+mod base;
+mod merge;
+
 use std::fs;
 use std::io::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::process::Command;
 use zkcells::internal::tree::read_entries;
 use zkcells::tree::Entry;
-use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Node, Read, ZkPath};
-use zkcells_change::fields::{FieldEdit, MissingFields, edits_between, patch};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Node, Read, Stat, ZkPath};
+use zkcells_change::fields::edits_between;
 use zkcells_change::plans::{Secrets, differences};
-use zkcells_change::rollout::Edit;
+use zkcells_change::rollout::{Edit, read_with_acl};
 use zkcells_data::decode::{Compression, MAX_UNPACKED};
 use zkcells_os::files;
 
+use self::base::{Base, DRAFT_PREFIX};
+use self::merge::{Merge, differs};
 use crate::change::targets::{self, LastName, Matches};
 use crate::change::{self, JsonArgs, PlanArgs, Planner};
 use crate::child::cells::give_cells;
@@ -40,12 +45,14 @@ zk runs $VISUAL, $EDITOR or vi. Unchanged data is not written. gzip, zlib and
 zstd data is decompressed for editing, and compressed again. If the text had no
 trailing newline, any that the editor adds is removed.
 
-If another client changes the data in the meantime, nothing is written. zk shows
-that change, keeps your edits in a file, and shows how to resume.
+If another client changes the opened node in the meantime, nothing is written. zk shows
+that change, keeps your edits in a file, and shows how to resume, which overwrites it.
 
 With wildcards, zk opens the first match. The JSON fields or KEY=VALUE lines that you
-change are then changed in all matches. Other data must be equal in all of them. If you
-change only values, another client's change of other fields is no conflict.
+change are then changed in all matches, whatever values they have there. Other data must
+be equal in all of them. Another client's change of other fields is kept, and is no
+conflict if you have changed only values. To resume, leave the file where it is, because
+a second one beside it has the data that you started from.
 
 Examples:
   zk edit /zk/nyc/app/config
@@ -92,12 +99,18 @@ pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Sto
         matches.failures.retain(|err| err.kind() != ErrorKind::NoNode);
     }
     let missing = if args.force { Missing::Ignore } else { Missing::Report };
-    let node = match &matches.paths[..] {
-        [path] if !matches.is_pattern => conn.get(path).await.map(|node| (path.clone(), node)),
+    let resumed = args.from.as_deref().filter(|_| matches.is_pattern).map(Base::of).transpose()?;
+    let resumed = resumed.flatten();
+    let node = match (&resumed, &matches.paths[..]) {
+        (Some(Base { path, .. }), _) => conn.get(path).await.map(|node| (path.clone(), node)),
+        (None, [path]) if !matches.is_pattern => {
+            conn.get(path).await.map(|node| (path.clone(), node))
+        }
         _ => first_node(&*conn, &matches, &args).await,
     };
     let Some((path, node)) = context.check(missing, node) else { return Ok(()) };
-    let mut draft = Draft::open(path, node, &args).await?;
+    let base = resumed.unwrap_or_else(|| Base { path, data: node.data.clone() });
+    let mut draft = Draft::open(base, node, &matches, &args).await?;
     let mut signals = context.claim_signals().await?;
     let ended = match run_editor(&draft, &mut signals).await {
         Ok(()) => tokio::select! {
@@ -149,40 +162,6 @@ async fn first_node(
     Ok((first.path, Node { data: first.data, stat: first.stat }))
 }
 
-fn differs(path: &ZkPath, edited: &ZkPath) -> Error {
-    let why = format!(
-        "it differs from {edited}, and a merge needs JSON objects or KEY=VALUE lines with at most 1,000 changed keys, none of them repeated; use zk set"
-    );
-    Error::new("", path, ErrorKind::BadData).with_detail(why)
-}
-
-fn replaces_list(path: &ZkPath, list: &FieldEdit, edited: &ZkPath) -> Error {
-    let why = format!(
-        "its {} would be replaced whole, but you have only seen {edited}; to review that, run it on a terminal without --yes",
-        list.name()
-    );
-    Error::new("", path, ErrorKind::Cancelled).with_detail(why)
-}
-
-/// Returns `data`, a version of `node`, with `edits`.
-fn patched(node: &Entry, data: &[u8], edits: &[FieldEdit]) -> Result<Vec<u8>, Error> {
-    patch(&node.path, data, edits, MissingFields::ALLOWED)
-}
-
-fn unpacked(data: &[u8]) -> Vec<u8> {
-    Compression::unpack(data).map_or_else(|| data.to_vec(), |(_, content)| content)
-}
-
-/// Returns the test whether an edit changes a field of `others`, a part of one, or an object around one.
-fn overlaps(others: &[FieldEdit]) -> impl Fn(&FieldEdit) -> bool + use<> {
-    let pointer = |edit: &FieldEdit| edit.name().pointer() + "/";
-    let others: Vec<_> = others.iter().map(pointer).collect();
-    move |edit| {
-        let own = pointer(edit);
-        others.iter().any(|other| other.starts_with(&own) || own.starts_with(other))
-    }
-}
-
 /// Runs the editor on the file of `draft`, unless HUP or TERM arrives first. INT is meant for the editor.
 async fn run_editor(draft: &Draft, signals: &mut Signals) -> Result<(), Abort> {
     let from_env = |name| std::env::var(name).ok().filter(|editor| !editor.trim().is_empty());
@@ -190,7 +169,7 @@ async fn run_editor(draft: &Draft, signals: &mut Signals) -> Result<(), Abort> {
         from_env("VISUAL").or_else(|| from_env("EDITOR")).unwrap_or(command::DEFAULT_EDITOR.into());
     let failed = |why: String| {
         let why = format!("the editor `{editor}` failed ({why}), so nothing was written");
-        Abort::Error(Error::new("", &draft.path, ErrorKind::Cancelled).with_detail(why).into())
+        Abort::Error(Error::new("", &draft.base.path, ErrorKind::Cancelled).with_detail(why).into())
     };
     let mut shell = command::editor(&editor, &draft.file);
     give_cells(&mut shell);
@@ -215,31 +194,40 @@ async fn run_editor(draft: &Draft, signals: &mut Signals) -> Result<(), Abort> {
 /// The file in the editor. Dropping it deletes the file, unless it has edits that were not written.
 struct Draft {
     file: PathBuf,
-    path: ZkPath,
-    /// The node at the start, with the `stat` of the last change that the user has seen.
-    node: Node,
+    base: Base,
+    /// The data of the opened node that the user has seen or accepted with `--version`.
+    seen: Bytes,
+    /// The `stat` of the last change that the user has seen.
+    stat: Stat,
     compression: Option<Compression>,
-    /// The decompressed data at the start.
+    /// The decompressed data of the base.
     content: Vec<u8>,
     is_binary: bool,
     is_saved: bool,
 }
 
 impl Draft {
-    async fn open(path: ZkPath, node: Node, args: &EditArgs) -> Result<Self, Error> {
+    /// Creates the draft of `base`, whose path has `node` now.
+    async fn open(
+        base: Base,
+        node: Node,
+        matches: &Matches,
+        args: &EditArgs,
+    ) -> Result<Self, Error> {
+        let path = &base.path;
         let version = node.stat.version;
         if args.version.is_some_and(|expected| expected != version) {
             let why = format!("it has version {version} now; zk cat shows its data");
-            return Err(Error::new("", &path, ErrorKind::BadVersion).with_detail(why));
+            return Err(Error::new("", path, ErrorKind::BadVersion).with_detail(why));
         }
-        let (compression, content) = Compression::unpack(&node.data).unzip();
-        let content = content.unwrap_or_else(|| node.data.to_vec());
+        let (compression, content) = Compression::unpack(&base.data).unzip();
+        let content = content.unwrap_or_else(|| base.data.to_vec());
         let is_binary_char = |c: char| c.is_control() && !matches!(c, '\n' | '\r' | '\t');
         if !args.binary
             && !str::from_utf8(&content).is_ok_and(|text| !text.contains(is_binary_char))
         {
             let why = "its data is not text, and an editor may damage it; --binary allows that";
-            return Err(Error::new("", &path, ErrorKind::BadArguments).with_detail(why));
+            return Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why));
         }
         let initial = match &args.from {
             Some(file) => Endpoint::File(file.clone()).read(MAX_UNPACKED).await?,
@@ -248,13 +236,18 @@ impl Draft {
         // The file name ends with the node's name, because editors choose the syntax by extension.
         let is_plain = |c: &char| c.is_ascii_alphanumeric() || "._-".contains(*c);
         let name: String = path.name().chars().filter(is_plain).take(MAX_NAME_CHARS).collect();
-        let file = std::env::temp_dir().join(format!("zk-edit-{:08x}-{name}", fastrand::u32(..)));
-        let created = files::options_with_mode(0o600).write(true).create_new(true).open(&file);
-        created.and_then(|mut to| to.write_all(&initial)).map_err(|err| file_error(&file, err))?;
+        let file = format!("{DRAFT_PREFIX}{:08x}-{name}", fastrand::u32(..));
+        let file = std::env::temp_dir().join(file);
+        // This comes first, so that no other user can guess its name and create it.
+        if let Some(file) = Base::file_of(&file).filter(|_| matches.is_pattern) {
+            create_private(&file, &base.to_bytes())?;
+        }
+        create_private(&file, &initial)?;
         Ok(Draft {
             file,
-            path,
-            node,
+            seen: if args.version.is_some() { node.data } else { base.data.clone() },
+            stat: node.stat,
+            base,
             compression,
             content,
             is_binary: args.binary,
@@ -278,7 +271,7 @@ impl Draft {
             None => edited.to_vec(),
         };
         let data = Bytes::from(data);
-        let before = Entry::new(self.path.clone(), self.node.data.clone(), self.node.stat);
+        let before = Entry::new(self.base.path.clone(), self.base.data.clone(), self.stat);
         json.check(&[Edit::Set { before, data: data.clone() }])?;
         Ok(Some(data))
     }
@@ -297,114 +290,85 @@ impl Draft {
             return Ok(true);
         };
         let is_pattern = matches.is_pattern;
-        let edits = edits_between(&self.node.data, &data).filter(|_| is_pattern);
-        let edits = edits.as_deref();
+        let mut merge = Merge::new(&self.base, &self.seen, &data);
+        merge.is_unattended = args.plan.confirm.yes;
         // `compute` can return only an `Error`, but the report of a conflict needs the other client's data.
         let conflict = Mutex::new(None);
         // It compares data, because a node that was created again may have the same version.
         let compute = |node: &Entry| {
-            if node.data == self.node.data {
-                return Ok(data.clone());
+            let computed = if is_pattern {
+                merge.apply(node)
+            } else if node.data == self.seen {
+                Ok(data.clone())
+            } else {
+                Err(ErrorKind::BadVersion.into())
+            };
+            if computed.as_ref().is_err_and(|err| err.kind() == ErrorKind::BadVersion) {
+                *conflict.lock() = Some(node.clone());
             }
-            let merged = edits.map(|edits| patched(node, &node.data, edits)).transpose();
-            let overwritten = || self.overwritten(node, merged.as_ref().ok()?.as_ref()?);
-            if node.path == self.path || !is_pattern {
-                // A merge by field would drop the user's comments.
-                let only_fields = |edits| {
-                    patched(node, &self.node.data, edits)
-                        .is_ok_and(|it| unpacked(&it) == unpacked(&data))
-                };
-                if !edits.is_some_and(only_fields) || overwritten().is_none_or(|it| !it.is_empty())
-                {
-                    *conflict.lock() = Some(node.clone());
-                    return Err(ErrorKind::BadVersion.into());
-                }
-            } else if args.plan.confirm.yes {
-                let overwritten = overwritten();
-                let is_list = |edit: &&FieldEdit| matches!(edit, FieldEdit::Replace(_, json) if json.starts_with('['));
-                if let Some(list) =
-                    overwritten.as_deref().or(edits).into_iter().flatten().find(is_list)
-                {
-                    return Err(replaces_list(&node.path, list, &self.path));
-                }
-            }
-            merged?.map(Bytes::from).ok_or_else(|| differs(&node.path, &self.path))
+            computed
         };
         let mut planner = Planner::new(context.conn.clone(), &args.plan, &args.path);
         // The user has seen only one of the nodes, and that before the editor opened.
         planner.consent.always_asks |= is_pattern;
         let saved =
             change::data::update(context, planner, matches, args.json_check, &compute).await;
-        match conflict.into_inner() {
-            Some(current) => {
-                // Otherwise the old values of the other client's fields would count as edits when the user continues.
-                if let Some(rebased) = edits.and_then(|edits| self.rebased(&data, edits, &current))
-                {
-                    fs::write(&self.file, unpacked(&rebased))
-                        .map_err(|err| file_error(&self.file, err))?;
-                }
-                Err(self.report_conflict(&current, args.plan.confirm.shown.secrets()).into())
-            }
-            // A saved plan has the edits.
-            None if saved.as_ref().is_ok_and(|is_saved| *is_saved || args.plan.save.is_some()) => {
-                Ok(true)
-            }
-            None => {
-                // A rollback restores the data, but not the version with which the user is to continue.
-                if let Ok(node) = context.conn.get(&self.path).await
-                    && node.data == self.node.data
-                {
-                    self.node.stat = node.stat;
-                }
-                saved
-            }
+        let secrets = args.plan.confirm.shown.secrets();
+        if let Some(current) = conflict.into_inner() {
+            self.report_change(&current, secrets);
+            let why = "another client has changed the data, so nothing was written";
+            return Err(Error::new("", &self.base.path, ErrorKind::BadVersion)
+                .with_detail(why)
+                .into());
         }
+        // A saved plan has the edits, except for the cells that were left out.
+        let is_saved = saved
+            .map(|is_saved| (is_saved || args.plan.save.is_some()) && !context.has_differences());
+        // A rollback, a partial change and another client all raise the version with which the user is to resume.
+        if !matches!(is_saved, Ok(true))
+            && let Ok(current) = read_with_acl(&*context.conn, &self.base.path).await
+        {
+            if current.data == data {
+                self.seen = data;
+            }
+            self.report_change(&current, secrets);
+        }
+        is_saved
     }
 
-    /// Returns the edits from `node` to `merged` that replace a value which the user has not seen, if that can be told.
-    fn overwritten(&self, node: &Entry, merged: &[u8]) -> Option<Vec<FieldEdit>> {
-        let mut unseen = edits_between(&self.node.data, &node.data)?;
-        // Another cell may lack a field, but in the opened node, that is a change.
-        unseen.retain(|it| node.path == self.path || !matches!(it, FieldEdit::Remove(_)));
-        let mut edits = edits_between(&node.data, merged)?;
-        edits.retain(overlaps(&unseen));
-        Some(edits)
-    }
-
-    /// Returns `data`, which has the user's `edits`, with the other fields that have changed in `current`.
-    fn rebased(&self, data: &[u8], edits: &[FieldEdit], current: &Entry) -> Option<Vec<u8>> {
-        let mut others = edits_between(&self.node.data, &current.data)?;
-        let is_edited = overlaps(edits);
-        others.retain(|other| !is_edited(other));
-        patched(current, data, &others).ok()
-    }
-
-    /// Shows another client's change, and returns the error for it.
-    fn report_conflict(&mut self, current: &Entry, secrets: Secrets) -> Error {
+    /// Shows how the opened node has changed since the user has seen it, so that the user can resume from `current`.
+    fn report_change(&mut self, current: &Entry, secrets: Secrets) {
         let secrets = secrets.under(&current.acl);
-        for line in differences(&self.path, &self.node.data, &current.data, secrets) {
+        for line in differences(&self.base.path, &self.seen, &current.data, secrets) {
             print_message(format_args!("edit: version {}: {line}", current.stat.version));
         }
-        self.node.stat = current.stat;
-        let why = "another client has changed the data, so nothing was written";
-        Error::new("", &self.path, ErrorKind::BadVersion).with_detail(why)
+        self.stat = current.stat;
     }
+}
+
+/// Creates `file` with `content`, for this user only.
+fn create_private(file: &Path, content: &[u8]) -> Result<(), Error> {
+    let created = files::options_with_mode(0o600).write(true).create_new(true).open(file);
+    created.and_then(|mut to| to.write_all(content)).map_err(|err| file_error(file, err))
 }
 
 impl Drop for Draft {
     fn drop(&mut self) {
-        let Ok(file) = fs::metadata(&self.file) else { return };
-        let is_unchanged = file.len() == self.content.len() as u64
-            && fs::read(&self.file).is_ok_and(|content| content == self.content);
-        if self.is_saved || is_unchanged {
-            // If this fails, the file only stays in the temporary directory.
-            let _ = fs::remove_file(&self.file);
+        let is_unchanged = |file: fs::Metadata| {
+            file.len() == self.content.len() as u64
+                && fs::read(&self.file).is_ok_and(|content| content == self.content)
+        };
+        if self.is_saved || fs::metadata(&self.file).ok().is_none_or(is_unchanged) {
+            for file in Base::file_of(&self.file).iter().chain([&self.file]) {
+                // If this fails, the file only stays in the temporary directory.
+                let _ = fs::remove_file(file);
+            }
             return;
         }
         let file = self.file.to_string_lossy();
         print_message(format_args!(
             "edit: your edits are kept; to continue, repeat the command with --version {} --from {}",
-            self.node.stat.version,
+            self.stat.version,
             shlex::try_quote(&file).unwrap_or_default(),
         ));
     }
