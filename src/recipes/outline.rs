@@ -16,12 +16,21 @@ use serde::ser::{
 const MAX_TAGS: usize = 16;
 
 /// The type that writes an object.
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 pub(super) struct Writer {
     /// Identifies the type, and its variant.
     pub(super) id: u64,
     /// Whether it is a struct. Serde writes a struct with `flatten` as a map.
     pub(super) is_struct: bool,
+    /// The fields that it has reported as skipped, as a derived struct does for `skip_serializing_if`.
+    skipped: Vec<&'static str>,
+}
+
+impl Writer {
+    /// Whether it may have left out the field `name`, or any field, because of its value. A map does not report that.
+    pub(super) fn may_have_skipped(&self, name: Option<&str>) -> bool {
+        !self.is_struct || self.skipped.iter().any(|key| name.is_none_or(|name| name == *key))
+    }
 }
 
 /// A tree with the structure of a value's JSON.
@@ -262,6 +271,7 @@ macro_rules! structs {
 
             fn skip_field(&mut self, key: &'static str) -> Result<(), Error> {
                 key.hash(&mut self.id);
+                self.outline.writer.skipped.push(key);
                 Ok(())
             }
 

@@ -83,9 +83,9 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 ///
 /// Keep the stored name when you rename a field: `#[serde(rename = "old")]`. With an `alias`, an older program adds the
 /// old name again, and the newer one then finds the field twice. A field with `skip_serializing` goes with the next
-/// write. Serde does not tell it from a default that `skip_serializing_if` omits, so other values are tried for up to 64
-/// members. If none accepts another number, boolean or string, a field that may hold unknown ones stays until a
-/// [`set`](Self::set).
+/// write. If it may hold unknown fields, it stays until a [`set`](Self::set) where it cannot be told from a default that
+/// `skip_serializing_if` omits: with `flatten`, or if none of 64 members accepts another number, boolean or string. Your
+/// own `Serialize` should report such a default with `skip_field`.
 ///
 /// If an element with unknown fields vanishes while another appears in its array, or with one of its keys, the write
 /// fails with `BadData`, because the element may have been edited. Keep such elements in a map, whose keys identify them.

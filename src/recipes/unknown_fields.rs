@@ -11,7 +11,8 @@
 //!    type writes in its place.
 //!
 //! An object that the type reads but leaves out, as with `skip_serializing_if`, can have unknown fields, too. If it
-//! has any, it is kept whole, and gives them to the new value if that has the object.
+//! has any, it is kept whole, and gives them to the new value if that has the object. An object that the type
+//! never writes counts as removed.
 //!
 //! Unknown values are copied as text, which keeps their numbers exact.
 
@@ -195,7 +196,7 @@ enum Use {
     Read,
     /// It would write the object if the member had another value.
     Written,
-    /// It reads another value, and still writes nothing.
+    /// It reads another value of the member, or any JSON as the whole object, and still writes nothing.
     Discarded,
 }
 
@@ -447,7 +448,7 @@ impl<'a> Json<'a> {
         let decoded = decoded::<T>;
         let mut ids = Vec::new();
         let mut left_out = HashSet::new();
-        self.retain_unknown(&mut |id, field| {
+        self.retain_unknown(&mut |_, id, field| {
             ids.push(id);
             left_out.extend(field.is_left_out.then_some(id));
             true
@@ -469,8 +470,8 @@ impl<'a> Json<'a> {
         // Usually all are ignored, and otherwise a bisection finds the few that are not.
         let mut ignored: HashSet<FieldId> = HashSet::new();
         let mut clashing = Clashes::new();
-        // A struct's own field is no other spelling of a member.
-        let mut own_fields: HashSet<FieldId> = HashSet::new();
+        // A struct's own field is no other spelling of a member. Each has the name that serde gives it.
+        let mut own_fields: HashMap<FieldId, String> = HashMap::new();
         let mut untested = vec![&ids[..]];
         while let Some(part) = untested.pop().filter(|part| !part.is_empty()) {
             let is_written = |id| ignored.contains(&id) || part.binary_search(&id).is_ok();
@@ -485,7 +486,7 @@ impl<'a> Json<'a> {
             } else if let [id] = *part {
                 if fits {
                     let twice = self.write_twice(&|other, text| (other == id).then_some(text));
-                    own_fields.extend(duplicate_field::<T>(&twice).and(Some(id)));
+                    own_fields.extend(duplicate_field::<T>(&twice).map(|name| (id, name)));
                 } else {
                     clashing.insert(id, duplicate_field::<T>(&with_fields));
                 }
@@ -493,19 +494,23 @@ impl<'a> Json<'a> {
                 untested.extend(<[_; 2]>::from(part.split_at(part.len() / 2)));
             }
         }
-        if self.follow_renames(&(&ignored | &own_fields), &clashing)? {
+        let not_renamed = ignored.iter().chain(own_fields.keys()).copied().collect();
+        if self.follow_renames(&not_renamed, &clashing)? {
             return self.drop_known::<T>(is_old);
         }
         let mut objects = BTreeSet::new();
-        self.retain_unknown(&mut |id, field| {
+        let mut skipped = HashSet::new();
+        self.retain_unknown(&mut |writer, id, field| {
             let is_read = !ignored.contains(&id) && !clashing.contains_key(&id);
             if is_old && is_read && field.text.starts_with(['{', '[']) {
                 objects.insert((id, field.text));
+                let name = own_fields.get(&id).map(String::as_str);
+                skipped.extend(writer.may_have_skipped(name).then_some(id));
             }
             true
         });
-        let left_out = self.left_out::<T>(objects, &mut is_same)?;
-        self.retain_unknown(&mut |id, field| {
+        let left_out = self.left_out::<T>(objects, &skipped, &mut is_same)?;
+        self.retain_unknown(&mut |_, id, field| {
             field.is_left_out = left_out.contains(&(id, field.text));
             ignored.contains(&id) || field.is_left_out
         });
@@ -514,10 +519,12 @@ impl<'a> Json<'a> {
 
     /// Returns those of `objects`, which are fields that this value lacks, that must stay for an unknown member.
     ///
-    /// An object does not stay if the type shows that it never writes it, as with `skip_serializing`.
+    /// An object with `skip_serializing` does not stay. It is not among those that may have been `skipped` for their
+    /// value. Because a serializer need not report those, it must also remain unwritten with another value.
     fn left_out<T: DeserializeOwned>(
         &self,
         objects: BTreeSet<(FieldId, &'a str)>,
+        skipped: &HashSet<FieldId>,
         is_same: &mut dyn FnMut(&str) -> Result<bool, MergeError>,
     ) -> Result<BTreeSet<(FieldId, &'a str)>, MergeError> {
         // The objects of one field share the test of each member.
@@ -554,8 +561,9 @@ impl<'a> Json<'a> {
                 }
                 own_uses.insert(uses.get(&member).copied().unwrap_or(Use::Ignored));
             }
-            let is_discarded =
-                own_uses.contains(&Use::Discarded) && !own_uses.contains(&Use::Written);
+            let is_discarded = !skipped.contains(&id)
+                && own_uses.contains(&Use::Discarded)
+                && !own_uses.contains(&Use::Written);
             if own_uses.contains(&Use::Ignored) && !is_discarded {
                 found.insert((id, text));
             }
@@ -597,7 +605,7 @@ impl<'a> Json<'a> {
         for (_, value) in members.iter_mut() {
             has_rename |= value.follow_renames(ignored, clashing)?;
         }
-        let id_of = field_ids(self.writer, members);
+        let id_of = field_ids(&self.writer, members);
         let mut added_by_key: BTreeMap<String, Vec<usize>> = BTreeMap::new();
         for index in std::mem::take(added) {
             added_by_key.entry(members[index].0.to_lowercase()).or_default().push(index);
@@ -666,10 +674,13 @@ impl<'a> Json<'a> {
             .any(|(keys, value)| others.get(keys).is_some_and(|values| values.contains(value)))
     }
 
-    fn retain_unknown(&mut self, keep: &mut dyn FnMut(FieldId, &mut UnknownField<'a>) -> bool) {
+    fn retain_unknown(
+        &mut self,
+        keep: &mut dyn FnMut(&Writer, FieldId, &mut UnknownField<'a>) -> bool,
+    ) {
         if let Kind::Object { members, unknown, .. } = &mut self.kind {
-            let id_of = field_ids(self.writer, members);
-            unknown.retain_mut(|field| keep(id_of(field), field));
+            let id_of = field_ids(&self.writer, members);
+            unknown.retain_mut(|field| keep(&self.writer, id_of(field), field));
         }
         self.children_mut().for_each(|child| child.retain_unknown(keep));
     }
@@ -692,7 +703,7 @@ impl<'a> Json<'a> {
                 format!("[{}]", elements.iter().map(write).collect::<Vec<_>>().join(","))
             }
             Kind::Object { members, unknown, .. } => {
-                let id_of = field_ids(self.writer, members);
+                let id_of = field_ids(&self.writer, members);
                 let known = members.iter().map(|(key, value)| member(key, &write(value)));
                 let kept = unknown
                     .iter()
@@ -765,7 +776,7 @@ fn member(key: &str, value: &str) -> String {
 
 /// Returns the function that identifies the unknown fields of an object that `writer` has written with these `members`.
 fn field_ids(
-    writer: Writer,
+    writer: &Writer,
     members: &[(String, Json<'_>)],
 ) -> impl Fn(&UnknownField<'_>) -> FieldId + use<> {
     let mut of_type = DefaultHasher::new();

@@ -772,3 +772,34 @@ async fn an_alias_keeps_its_unknown_fields_whether_or_not_it_is_left_out() {
         r#"[{"name":"a","limit":{"w":3,"x":1},"other":{"w":0}},{"name":"b","other":{"w":0},"old":{"x":2}}]"#
     );
 }
+
+#[tokio::test]
+async fn an_object_keeps_its_unknown_fields_whatever_leaves_it_out() {
+    #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Pool {
+        hosts: Vec<String>,
+        timeout: u32,
+    }
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Outer {
+        #[serde(default, alias = "old", skip_serializing_if = "is_unused")]
+        pool: Pool,
+    }
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Flat {
+        #[serde(flatten)]
+        outer: Outer,
+    }
+    fn is_unused(pool: &Pool) -> bool {
+        pool.hosts.is_empty()
+    }
+    let expected = r#"{"pool":{"hosts":["a"],"timeout":30,"x":1}}"#;
+    for key in ["pool", "old"] {
+        let stored = format!(r#"{{"{key}":{{"hosts":[],"timeout":30,"x":1}}}}"#);
+        assert_eq!(edited(&stored, |_: &mut Outer| {}).await.unwrap(), stored);
+        assert_eq!(edited(&stored, |_: &mut Flat| {}).await.unwrap(), stored);
+        let result = edited(&stored, |outer: &mut Outer| outer.pool.hosts.push("a".into()));
+        assert_eq!(result.await.unwrap(), expected);
+    }
+}
