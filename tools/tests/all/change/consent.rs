@@ -327,6 +327,35 @@ async fn a_resumed_edit_changes_exactly_the_fields_that_its_user_has_changed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_kept_edit_never_takes_other_fields_to_another_cell() {
+    let fleet = Fleet::start().await;
+    let start = r#"for cell in a b; do zk set -c /zk/$cell/app/n "{\"p\":1,\"site\":\"$cell\"}"; done
+        VISUAL='sed -i s/1/2/' zk edit '/zk/*/app/n' -n 2> errors; ! grep 'same data' errors || exit 9
+        hint=$(grep -o -- '--version .*' errors); export VISUAL=true"#;
+    let mut table = Table::default();
+    for (resume, code, message, p) in [
+        ("zk edit /zk/b/app/n -y $hint", 0, "1 set", 2),
+        ("zk --config dead.json --timeout 3s edit '/zk/*/app/n' -y --partial $hint", 3, "1 set", 2),
+        ("zk rm /zk/a/app/n; zk edit '/zk/*/app/n' -yf $hint", 0, "1 set", 2),
+        ("mkdir away; mv ${hint##* } away; zk edit '/zk/*/app/n' -y --from away/*", 1, "rename", 1),
+        (
+            "VISUAL='zk patch /zk/a/app/n p=5; :' zk edit '/zk/*/app/n' -y --partial $hint",
+            3,
+            "1 set",
+            2,
+        ),
+    ] {
+        let (found, _, errors) = fleet.sh(&format!("{start}; {resume}"));
+        let stored = fleet.ok("zk cat /zk/b/app/n");
+        table.check(
+            (resume, &errors),
+            (found, errors.contains(message), stored.trim()),
+            (Some(code), true, &*format!(r#"{{"p":{p},"site":"b"}}"#)),
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_edit_that_was_not_confirmed_resumes_after_the_change_of_another_client() {
     let edit = "zk edit '/zk/*/app/config'";
     let start = r#"zk set '/zk/*/app/config' '{"p":1,"q":0}' --yes"#;

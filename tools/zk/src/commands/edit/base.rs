@@ -27,14 +27,13 @@ impl Base {
         Some(draft.with_file_name(format!("zk-base-{name}")))
     }
 
-    /// Reads the base of `draft`. An edit without wildcards has none.
-    pub(super) fn of(draft: &Path) -> Result<Option<Base>, Error> {
-        let Some(file) = Base::file_of(draft) else { return Ok(None) };
-        let content = match fs::read(&file) {
+    /// Reads the base in `file`. An edit without wildcards has no such file.
+    pub(super) fn read(file: &Path) -> Result<Option<Base>, Error> {
+        let content = match fs::read(file) {
             Err(err) if err.kind() == NotFound => return Ok(None),
-            content => content.map_err(|err| file_error(&file, err))?,
+            content => content.map_err(|err| file_error(file, err))?,
         };
-        let why = "it is damaged; delete it to compare your edits with the first match";
+        let why = "it is damaged; rename the file with your edits to apply all its differences from the first match";
         let damaged =
             || Error::new("", file.to_string_lossy(), ErrorKind::BadData).with_detail(why);
         Base::parse(&content).map(Some).ok_or_else(damaged)

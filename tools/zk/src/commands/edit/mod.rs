@@ -46,7 +46,8 @@ zstd data is decompressed for editing, and compressed again. If the text had no
 trailing newline, any that the editor adds is removed.
 
 If another client changes the opened node in the meantime, nothing is written. zk shows
-that change, keeps your edits in a file, and shows how to resume, which overwrites it.
+that change, keeps your edits in a file, and shows how to resume. Without wildcards,
+resuming overwrites that change.
 
 With wildcards, zk opens the first match. The JSON fields or KEY=VALUE lines that you
 change are then changed in all matches, whatever values they have there. Other data must
@@ -99,18 +100,19 @@ pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Sto
         matches.failures.retain(|err| err.kind() != ErrorKind::NoNode);
     }
     let missing = if args.force { Missing::Ignore } else { Missing::Report };
-    let resumed = args.from.as_deref().filter(|_| matches.is_pattern).map(Base::of).transpose()?;
-    let resumed = resumed.flatten();
-    let node = match (&resumed, &matches.paths[..]) {
-        (Some(Base { path, .. }), _) => conn.get(path).await.map(|node| (path.clone(), node)),
-        (None, [path]) if !matches.is_pattern => {
-            conn.get(path).await.map(|node| (path.clone(), node))
-        }
-        _ => first_node(&*conn, &matches, &args).await,
+    let mut draft = if let Some(base) = kept_base(&args, &matches)? {
+        // The edits do not depend on this node any more. If it is a match, the plan reports its error.
+        let node = conn.get(&base.path).await.ok();
+        Draft::open(base, node, Saving::ByField, &args).await?
+    } else {
+        let node = match &matches.paths[..] {
+            [path] if !matches.is_pattern => conn.get(path).await.map(|node| (path.clone(), node)),
+            _ => first_node(&*conn, &matches, &args).await,
+        };
+        let Some((path, node)) = context.check(missing, node) else { return Ok(()) };
+        let saving = if matches.is_pattern { Saving::ByField } else { Saving::Whole };
+        Draft::open(Base { path, data: node.data.clone() }, Some(node), saving, &args).await?
     };
-    let Some((path, node)) = context.check(missing, node) else { return Ok(()) };
-    let base = resumed.unwrap_or_else(|| Base { path, data: node.data.clone() });
-    let mut draft = Draft::open(base, node, &matches, &args).await?;
     let mut signals = context.claim_signals().await?;
     let ended = match run_editor(&draft, &mut signals).await {
         Ok(()) => tokio::select! {
@@ -130,6 +132,20 @@ pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Sto
         Err(Abort::Signal(signal)) => context.exit_with(signals::exit_code(signal)),
     }
     Ok(())
+}
+
+/// Returns the base of the edit that `--from` resumes, if that had wildcards.
+fn kept_base(args: &EditArgs, matches: &Matches) -> Result<Option<Base>, Error> {
+    let Some(file) = args.from.as_deref().and_then(Base::file_of) else { return Ok(None) };
+    let base = Base::read(&file)?;
+    if base.is_none() && matches.is_pattern {
+        let why = "it is missing, so your edits cannot be told from the data that you started from; move it beside \
+                   them, or rename their file to apply all its differences from the first match";
+        return Err(
+            Error::new("", file.to_string_lossy(), ErrorKind::BadArguments).with_detail(why)
+        );
+    }
+    Ok(base)
 }
 
 /// Returns the first of `matches` that exists. If it is not a JSON object or `KEY=VALUE` lines, edits cannot be merged
@@ -191,14 +207,23 @@ async fn run_editor(draft: &Draft, signals: &mut Signals) -> Result<(), Abort> {
     Ok(())
 }
 
+/// How the edited file becomes the data of the nodes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Saving {
+    Whole,
+    /// By a [`Merge`], because the edit has started with wildcards.
+    ByField,
+}
+
 /// The file in the editor. Dropping it deletes the file, unless it has edits that were not written.
 struct Draft {
     file: PathBuf,
     base: Base,
     /// The data of the opened node that the user has seen or accepted with `--version`.
     seen: Bytes,
-    /// The `stat` of the last change that the user has seen.
-    stat: Stat,
+    /// The version of the last change that the user has seen, if that is known.
+    version: Option<i32>,
+    saving: Saving,
     compression: Option<Compression>,
     /// The decompressed data of the base.
     content: Vec<u8>,
@@ -207,16 +232,20 @@ struct Draft {
 }
 
 impl Draft {
-    /// Creates the draft of `base`, whose path has `node` now.
+    /// Creates the draft of `base`, whose path has `node` now, if that could be read.
     async fn open(
         base: Base,
-        node: Node,
-        matches: &Matches,
+        node: Option<Node>,
+        saving: Saving,
         args: &EditArgs,
     ) -> Result<Self, Error> {
         let path = &base.path;
-        let version = node.stat.version;
-        if args.version.is_some_and(|expected| expected != version) {
+        // Without --version, a change since the base still counts as a conflict.
+        let node = node.filter(|node| args.version.is_some() || node.data == base.data);
+        let version = node.as_ref().map(|node| node.stat.version);
+        if let Some((version, expected)) = version.zip(args.version)
+            && version != expected
+        {
             let why = format!("it has version {version} now; zk cat shows its data");
             return Err(Error::new("", path, ErrorKind::BadVersion).with_detail(why));
         }
@@ -239,14 +268,15 @@ impl Draft {
         let file = format!("{DRAFT_PREFIX}{:08x}-{name}", fastrand::u32(..));
         let file = std::env::temp_dir().join(file);
         // This comes first, so that no other user can guess its name and create it.
-        if let Some(file) = Base::file_of(&file).filter(|_| matches.is_pattern) {
+        if let Some(file) = Base::file_of(&file).filter(|_| saving == Saving::ByField) {
             create_private(&file, &base.to_bytes())?;
         }
         create_private(&file, &initial)?;
         Ok(Draft {
             file,
-            seen: if args.version.is_some() { node.data } else { base.data.clone() },
-            stat: node.stat,
+            seen: node.map_or_else(|| base.data.clone(), |node| node.data),
+            version: version.or(args.version),
+            saving,
             base,
             compression,
             content,
@@ -271,7 +301,7 @@ impl Draft {
             None => edited.to_vec(),
         };
         let data = Bytes::from(data);
-        let before = Entry::new(self.base.path.clone(), self.base.data.clone(), self.stat);
+        let before = Entry::new(self.base.path.clone(), self.base.data.clone(), Stat::default());
         json.check(&[Edit::Set { before, data: data.clone() }])?;
         Ok(Some(data))
     }
@@ -289,14 +319,14 @@ impl Draft {
             );
             return Ok(true);
         };
-        let is_pattern = matches.is_pattern;
+        let is_by_field = self.saving == Saving::ByField;
         let mut merge = Merge::new(&self.base, &self.seen, &data);
         merge.is_unattended = args.plan.confirm.yes;
         // `compute` can return only an `Error`, but the report of a conflict needs the other client's data.
         let conflict = Mutex::new(None);
         // It compares data, because a node that was created again may have the same version.
         let compute = |node: &Entry| {
-            let computed = if is_pattern {
+            let computed = if is_by_field {
                 merge.apply(node)
             } else if node.data == self.seen {
                 Ok(data.clone())
@@ -310,16 +340,19 @@ impl Draft {
         };
         let mut planner = Planner::new(context.conn.clone(), &args.plan, &args.path);
         // The user has seen only one of the nodes, and that before the editor opened.
-        planner.consent.always_asks |= is_pattern;
+        planner.consent.always_asks |= is_by_field;
         let saved =
             change::data::update(context, planner, matches, args.json_check, &compute).await;
         let secrets = args.plan.confirm.shown.secrets();
         if let Some(current) = conflict.into_inner() {
             self.report_change(&current, secrets);
+            // With --partial, the other matches were written.
+            if matches!(saved, Ok(true)) {
+                return Ok(false);
+            }
             let why = "another client has changed the data, so nothing was written";
-            return Err(Error::new("", &self.base.path, ErrorKind::BadVersion)
-                .with_detail(why)
-                .into());
+            let conflict = Error::new("", &self.base.path, ErrorKind::BadVersion);
+            return Err(conflict.with_detail(why).into());
         }
         // A saved plan has the edits, except for the cells that were left out.
         let is_saved = saved
@@ -338,11 +371,14 @@ impl Draft {
 
     /// Shows how the opened node has changed since the user has seen it, so that the user can resume from `current`.
     fn report_change(&mut self, current: &Entry, secrets: Secrets) {
+        self.version = Some(current.stat.version);
+        if current.data == self.seen {
+            return;
+        }
         let secrets = secrets.under(&current.acl);
         for line in differences(&self.base.path, &self.seen, &current.data, secrets) {
             print_message(format_args!("edit: version {}: {line}", current.stat.version));
         }
-        self.stat = current.stat;
     }
 }
 
@@ -366,10 +402,17 @@ impl Drop for Draft {
             return;
         }
         let file = self.file.to_string_lossy();
+        let version = self.version.map(|version| format!("--version {version} "));
         print_message(format_args!(
-            "edit: your edits are kept; to continue, repeat the command with --version {} --from {}",
-            self.stat.version,
+            "edit: your edits are kept; to continue, repeat the command with {}--from {}",
+            version.unwrap_or_default(),
             shlex::try_quote(&file).unwrap_or_default(),
         ));
+        if self.saving == Saving::ByField {
+            print_message(
+                "edit: only the fields that you have changed are written then, so copy no others into that file; \
+                 to revert what is already written, use zk undo",
+            );
+        }
     }
 }
