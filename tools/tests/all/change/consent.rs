@@ -334,10 +334,22 @@ async fn a_kept_edit_never_takes_other_fields_to_another_cell() {
         hint=$(grep -o -- '--version .*' errors); export VISUAL=true"#;
     let mut table = Table::default();
     for (resume, code, message, p) in [
-        ("zk edit /zk/b/app/n -y $hint", 0, "1 set", 2),
+        ("zk edit /zk/b/app/n -y $hint", 2, "braces", 1),
+        ("zk edit '/zk/{a}/app/n' -y $hint; zk edit '/zk/{b}/app/n' -y $hint", 0, "1 set", 2),
+        (
+            "zk patch /zk/a/app/n p=5; zk --local-cell a edit '/zk/{local,b}/app/n' -y --from ${hint##* }",
+            1,
+            "another client",
+            1,
+        ),
         ("zk --config dead.json --timeout 3s edit '/zk/*/app/n' -y --partial $hint", 3, "1 set", 2),
         ("zk rm /zk/a/app/n; zk edit '/zk/*/app/n' -yf $hint", 0, "1 set", 2),
-        ("mkdir away; mv ${hint##* } away; zk edit '/zk/*/app/n' -y --from away/*", 1, "rename", 1),
+        (
+            "mkdir away; mv ${hint##* } away; zk edit '/zk/*/app/n' -y --from away/*",
+            1,
+            "started from",
+            1,
+        ),
         (
             "VISUAL='zk patch /zk/a/app/n p=5; :' zk edit '/zk/*/app/n' -y --partial $hint",
             3,

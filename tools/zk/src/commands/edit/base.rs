@@ -4,16 +4,13 @@
 //! another match may be the first. So the base stays in a file beside the draft: its path, a newline, and its data.
 
 use std::fs;
-use std::io::ErrorKind::NotFound;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use zkcells::{Error, ErrorKind, ZkPath};
 
-use crate::input::new_file::file_error;
-
-/// The start of the name of a draft.
-pub(super) const DRAFT_PREFIX: &str = "zk-edit-";
+/// The start of the name of a draft that has a base.
+pub(super) const DRAFT_PREFIX: &str = "zk-edit-all-";
 
 pub(super) struct Base {
     pub(super) path: ZkPath,
@@ -21,22 +18,23 @@ pub(super) struct Base {
 }
 
 impl Base {
-    /// Returns the file for the base of `draft`; `None` if that is a file of the user.
+    /// Returns the file for the base of `draft`; `None` if that is no draft of an edit with wildcards.
     pub(super) fn file_of(draft: &Path) -> Option<PathBuf> {
         let name = draft.file_name()?.to_str()?.strip_prefix(DRAFT_PREFIX)?;
         Some(draft.with_file_name(format!("zk-base-{name}")))
     }
 
-    /// Reads the base in `file`. An edit without wildcards has no such file.
-    pub(super) fn read(file: &Path) -> Result<Option<Base>, Error> {
-        let content = match fs::read(file) {
-            Err(err) if err.kind() == NotFound => return Ok(None),
-            content => content.map_err(|err| file_error(file, err))?,
+    /// Reads the base in `file`.
+    pub(super) fn read(file: &Path) -> Result<Base, Error> {
+        let unusable = |why: String| {
+            let why = format!(
+                "{why}; it has the data that your edit has started from, so put it beside your file, or remove \
+                 {DRAFT_PREFIX} from that name to apply all its differences from the first match"
+            );
+            Error::new("", file.to_string_lossy(), ErrorKind::BadArguments).with_detail(why)
         };
-        let why = "it is damaged; rename the file with your edits to apply all its differences from the first match";
-        let damaged =
-            || Error::new("", file.to_string_lossy(), ErrorKind::BadData).with_detail(why);
-        Base::parse(&content).map(Some).ok_or_else(damaged)
+        let content = fs::read(file).map_err(|err| unusable(err.kind().to_string()))?;
+        Base::parse(&content).ok_or_else(|| unusable("it is damaged".into()))
     }
 
     fn parse(content: &[u8]) -> Option<Base> {

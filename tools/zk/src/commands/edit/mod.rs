@@ -28,6 +28,7 @@ use crate::child::signals::{self, Signals};
 use crate::context::{Context, Missing};
 use crate::exit::{FAILED, Stop};
 use crate::input::endpoint::Endpoint;
+use crate::input::location::resolve_local;
 use crate::input::new_file::file_error;
 use crate::sys::command;
 use crate::sys::signals::{Signal, forget_interrupt};
@@ -45,15 +46,15 @@ zk runs $VISUAL, $EDITOR or vi. Unchanged data is not written. gzip, zlib and
 zstd data is decompressed for editing, and compressed again. If the text had no
 trailing newline, any that the editor adds is removed.
 
-If another client changes the opened node in the meantime, nothing is written. zk shows
-that change, keeps your edits in a file, and shows how to resume. Without wildcards,
-resuming overwrites that change.
+If another client changes the opened node in the meantime, nothing is written, or with
+--partial, only the other matches. zk shows that change, keeps your edits in a file, and
+shows how to resume, which overwrites that change.
 
 With wildcards, zk opens the first match. The JSON fields or KEY=VALUE lines that you
 change are then changed in all matches, whatever values they have there. Other data must
-be equal in all of them. Another client's change of other fields is kept, and is no
-conflict if you have changed only values. To resume, leave the file where it is, because
-a second one beside it has the data that you started from.
+be equal in all of them. The fields that you have not changed keep their values, also
+when you resume. A change of those is no conflict if you have changed only values. To
+resume, leave the file where it is, because a second one has the data you started from.
 
 Examples:
   zk edit /zk/nyc/app/config
@@ -69,7 +70,7 @@ pub(crate) struct EditArgs {
     /// Start with the content of this file instead of the node's data
     #[arg(long, value_name = "FILE")]
     from: Option<PathBuf>,
-    /// Edit only if the node has this version
+    /// Edit only if the opened node has this version
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     version: Option<i32>,
     #[command(flatten)]
@@ -100,18 +101,27 @@ pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Sto
         matches.failures.retain(|err| err.kind() != ErrorKind::NoNode);
     }
     let missing = if args.force { Missing::Ignore } else { Missing::Report };
-    let mut draft = if let Some(base) = kept_base(&args, &matches)? {
-        // The edits do not depend on this node any more. If it is a match, the plan reports its error.
-        let node = conn.get(&base.path).await.ok();
-        Draft::open(base, node, Saving::ByField, &args).await?
+    let mut draft = if let Some(file) = args.from.as_deref().and_then(Base::file_of) {
+        if !matches.is_pattern {
+            let why = "this edit has started with wildcards; name its nodes with wildcards or braces again";
+            return Err(Stop::usage("--from", why));
+        }
+        let mut base = Base::read(&file)?;
+        let opened = resolve_local(context, &base.path);
+        let mut node = None;
+        if let Some(path) = matches.paths.iter().find(|it| resolve_local(context, it) == opened) {
+            base.path = path.clone();
+            // The edits do not depend on this node any more, and the plan reports its error.
+            node = conn.get(path).await.ok();
+        }
+        Draft::open(base, node, &matches, &args).await?
     } else {
         let node = match &matches.paths[..] {
             [path] if !matches.is_pattern => conn.get(path).await.map(|node| (path.clone(), node)),
             _ => first_node(&*conn, &matches, &args).await,
         };
         let Some((path, node)) = context.check(missing, node) else { return Ok(()) };
-        let saving = if matches.is_pattern { Saving::ByField } else { Saving::Whole };
-        Draft::open(Base { path, data: node.data.clone() }, Some(node), saving, &args).await?
+        Draft::open(Base { path, data: node.data.clone() }, Some(node), &matches, &args).await?
     };
     let mut signals = context.claim_signals().await?;
     let ended = match run_editor(&draft, &mut signals).await {
@@ -132,20 +142,6 @@ pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Sto
         Err(Abort::Signal(signal)) => context.exit_with(signals::exit_code(signal)),
     }
     Ok(())
-}
-
-/// Returns the base of the edit that `--from` resumes, if that had wildcards.
-fn kept_base(args: &EditArgs, matches: &Matches) -> Result<Option<Base>, Error> {
-    let Some(file) = args.from.as_deref().and_then(Base::file_of) else { return Ok(None) };
-    let base = Base::read(&file)?;
-    if base.is_none() && matches.is_pattern {
-        let why = "it is missing, so your edits cannot be told from the data that you started from; move it beside \
-                   them, or rename their file to apply all its differences from the first match";
-        return Err(
-            Error::new("", file.to_string_lossy(), ErrorKind::BadArguments).with_detail(why)
-        );
-    }
-    Ok(base)
 }
 
 /// Returns the first of `matches` that exists. If it is not a JSON object or `KEY=VALUE` lines, edits cannot be merged
@@ -207,14 +203,6 @@ async fn run_editor(draft: &Draft, signals: &mut Signals) -> Result<(), Abort> {
     Ok(())
 }
 
-/// How the edited file becomes the data of the nodes.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Saving {
-    Whole,
-    /// By a [`Merge`], because the edit has started with wildcards.
-    ByField,
-}
-
 /// The file in the editor. Dropping it deletes the file, unless it has edits that were not written.
 struct Draft {
     file: PathBuf,
@@ -223,7 +211,6 @@ struct Draft {
     seen: Bytes,
     /// The version of the last change that the user has seen, if that is known.
     version: Option<i32>,
-    saving: Saving,
     compression: Option<Compression>,
     /// The decompressed data of the base.
     content: Vec<u8>,
@@ -236,7 +223,7 @@ impl Draft {
     async fn open(
         base: Base,
         node: Option<Node>,
-        saving: Saving,
+        matches: &Matches,
         args: &EditArgs,
     ) -> Result<Self, Error> {
         let path = &base.path;
@@ -265,10 +252,11 @@ impl Draft {
         // The file name ends with the node's name, because editors choose the syntax by extension.
         let is_plain = |c: &char| c.is_ascii_alphanumeric() || "._-".contains(*c);
         let name: String = path.name().chars().filter(is_plain).take(MAX_NAME_CHARS).collect();
-        let file = format!("{DRAFT_PREFIX}{:08x}-{name}", fastrand::u32(..));
+        let prefix = if matches.is_pattern { DRAFT_PREFIX } else { "zk-edit-" };
+        let file = format!("{prefix}{:08x}-{name}", fastrand::u32(..));
         let file = std::env::temp_dir().join(file);
         // This comes first, so that no other user can guess its name and create it.
-        if let Some(file) = Base::file_of(&file).filter(|_| saving == Saving::ByField) {
+        if let Some(file) = Base::file_of(&file) {
             create_private(&file, &base.to_bytes())?;
         }
         create_private(&file, &initial)?;
@@ -276,7 +264,6 @@ impl Draft {
             file,
             seen: node.map_or_else(|| base.data.clone(), |node| node.data),
             version: version.or(args.version),
-            saving,
             base,
             compression,
             content,
@@ -319,14 +306,14 @@ impl Draft {
             );
             return Ok(true);
         };
-        let is_by_field = self.saving == Saving::ByField;
+        let is_pattern = matches.is_pattern;
         let mut merge = Merge::new(&self.base, &self.seen, &data);
         merge.is_unattended = args.plan.confirm.yes;
         // `compute` can return only an `Error`, but the report of a conflict needs the other client's data.
         let conflict = Mutex::new(None);
         // It compares data, because a node that was created again may have the same version.
         let compute = |node: &Entry| {
-            let computed = if is_by_field {
+            let computed = if is_pattern {
                 merge.apply(node)
             } else if node.data == self.seen {
                 Ok(data.clone())
@@ -340,15 +327,15 @@ impl Draft {
         };
         let mut planner = Planner::new(context.conn.clone(), &args.plan, &args.path);
         // The user has seen only one of the nodes, and that before the editor opened.
-        planner.consent.always_asks |= is_by_field;
+        planner.consent.always_asks |= is_pattern;
         let saved =
             change::data::update(context, planner, matches, args.json_check, &compute).await;
         let secrets = args.plan.confirm.shown.secrets();
         if let Some(current) = conflict.into_inner() {
             self.report_change(&current, secrets);
-            // With --partial, the other matches were written.
-            if matches!(saved, Ok(true)) {
-                return Ok(false);
+            // The plan has gone on without this node.
+            if args.plan.partial && is_pattern {
+                return saved.map(|_| false);
             }
             let why = "another client has changed the data, so nothing was written";
             let conflict = Error::new("", &self.base.path, ErrorKind::BadVersion);
@@ -408,10 +395,10 @@ impl Drop for Draft {
             version.unwrap_or_default(),
             shlex::try_quote(&file).unwrap_or_default(),
         ));
-        if self.saving == Saving::ByField {
+        if Base::file_of(&self.file).is_some() {
             print_message(
-                "edit: only the fields that you have changed are written then, so copy no others into that file; \
-                 to revert what is already written, use zk undo",
+                "edit: JSON fields and KEY=VALUE lines that you have not changed then keep their values, so do not \
+                 copy those into the file; to revert what is already written, use zk undo",
             );
         }
     }
