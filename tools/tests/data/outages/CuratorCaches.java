@@ -90,9 +90,9 @@ public final class CuratorCaches {
         }
     }
 
-    /** Returns the number in `node`, or 0 if the cache lacks the node. */
+    /** Returns the number in `node`, or 0 if the cache lacks the node, or has it from before its first set. */
     private static int number(ChildData node) {
-        if (node == null || node.getData() == null) {
+        if (node == null || node.getData() == null || node.getData().length == 0) {
             return 0;
         }
         return Integer.parseInt(new String(node.getData(), StandardCharsets.UTF_8));
