@@ -335,6 +335,13 @@ async fn a_kept_edit_never_takes_other_fields_to_another_cell() {
     let mut table = Table::default();
     for (resume, code, message, p) in [
         ("zk edit /zk/b/app/n -y $hint", 2, "braces", 1),
+        (
+            "VISUAL='sed -i s/1/2/' zk edit /zk/a/app/n -n 2> errors
+            zk edit '/zk/*/app/n' -y $(grep -o -- '--version .*' errors)",
+            2,
+            "without wildcards",
+            1,
+        ),
         ("zk edit '/zk/{a}/app/n' -y $hint; zk edit '/zk/{b}/app/n' -y $hint", 0, "1 set", 2),
         (
             "zk patch /zk/a/app/n p=5; zk --local-cell a edit '/zk/{local,b}/app/n' -y --from ${hint##* }",

@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use zkcells::{Error, ErrorKind, ZkPath};
 
+/// The start of the name of any draft.
+pub(super) const PLAIN_PREFIX: &str = "zk-edit-";
 /// The start of the name of a draft that has a base.
 pub(super) const DRAFT_PREFIX: &str = "zk-edit-all-";
 
@@ -28,8 +30,8 @@ impl Base {
     pub(super) fn read(file: &Path) -> Result<Base, Error> {
         let unusable = |why: String| {
             let why = format!(
-                "{why}; it has the data that your edit has started from, so put it beside your file, or remove \
-                 {DRAFT_PREFIX} from that name to apply all its differences from the first match"
+                "{why}; it has the data that your edit has started from, so put it beside your file, or \
+                 make the edit again without --from"
             );
             Error::new("", file.to_string_lossy(), ErrorKind::BadArguments).with_detail(why)
         };

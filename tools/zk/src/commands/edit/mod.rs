@@ -19,7 +19,7 @@ use zkcells_change::rollout::{Edit, read_with_acl};
 use zkcells_data::decode::{Compression, MAX_UNPACKED};
 use zkcells_os::files;
 
-use self::base::{Base, DRAFT_PREFIX};
+use self::base::{Base, DRAFT_PREFIX, PLAIN_PREFIX};
 use self::merge::{Merge, differs};
 use crate::change::targets::{self, LastName, Matches};
 use crate::change::{self, JsonArgs, PlanArgs, Planner};
@@ -116,6 +116,12 @@ pub(super) async fn run(context: &mut Context, args: EditArgs) -> Result<(), Sto
         }
         Draft::open(base, node, &matches, &args).await?
     } else {
+        // Its differences from the first match would include the other fields of its own node.
+        let name = args.from.as_deref().and_then(|file| file.file_name()?.to_str());
+        if matches.is_pattern && name.is_some_and(|name| name.starts_with(PLAIN_PREFIX)) {
+            let why = "this edit has started without wildcards; name its node again, and use zk patch for the others";
+            return Err(Stop::usage("--from", why));
+        }
         let node = match &matches.paths[..] {
             [path] if !matches.is_pattern => conn.get(path).await.map(|node| (path.clone(), node)),
             _ => first_node(&*conn, &matches, &args).await,
@@ -252,7 +258,7 @@ impl Draft {
         // The file name ends with the node's name, because editors choose the syntax by extension.
         let is_plain = |c: &char| c.is_ascii_alphanumeric() || "._-".contains(*c);
         let name: String = path.name().chars().filter(is_plain).take(MAX_NAME_CHARS).collect();
-        let prefix = if matches.is_pattern { DRAFT_PREFIX } else { "zk-edit-" };
+        let prefix = if matches.is_pattern { DRAFT_PREFIX } else { PLAIN_PREFIX };
         let file = format!("{prefix}{:08x}-{name}", fastrand::u32(..));
         let file = std::env::temp_dir().join(file);
         // This comes first, so that no other user can guess its name and create it.
