@@ -173,8 +173,6 @@ mod fence;
 mod group;
 pub(crate) mod inspect;
 mod lock;
-mod origins;
-mod outline;
 mod pid_node;
 mod queue;
 mod queue_lock;

@@ -1,0 +1,193 @@
+//! Tells the unknown fields from those that a type reads under another key, or without writing them.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::origins::{Sequence, each_scalar, origins};
+use super::{
+    FieldId, InferredOrigin, Json, Kind, MAX_TESTED_BYTES, MISFIT, MergeError, Order, decoded,
+    field_ids,
+};
+
+/// The fields that change what a document decodes to, each with the key of which it is an alias, if serde names that.
+type Clashes = HashMap<FieldId, Option<String>>;
+
+impl<'a> Json<'a> {
+    /// Drops the unknown fields that a `T` reads after all. If this `is_old`, the objects among them count as left out.
+    pub(super) fn drop_known<T: Serialize + DeserializeOwned>(
+        &mut self,
+        is_old: bool,
+    ) -> Result<(), MergeError> {
+        let decoded = decoded::<T>;
+        let mut ids = Vec::new();
+        let mut left_out = HashSet::new();
+        self.retain_unknown(&mut |_, id, field| {
+            ids.push(id);
+            left_out.extend(field.is_left_out.then_some(id));
+            true
+        });
+        ids.sort_unstable();
+        ids.dedup();
+        // A type may fill in a random default, and then only the success of decoding can be compared.
+        let expected =
+            decoded(self.text).filter(|first| decoded(self.text).as_ref() == Some(first));
+        let mut tested_bytes = 0;
+        let mut is_same = |text: &str| {
+            tested_bytes += text.len();
+            match &expected {
+                _ if tested_bytes > MAX_TESTED_BYTES => Err(MergeError::TooManySpellings),
+                Some(expected) => Ok(decoded(text).as_ref() == Some(expected)),
+                None => Ok(serde_json::from_str::<T>(text).is_ok()),
+            }
+        };
+        // Usually all are ignored, and otherwise a bisection finds the few that are not.
+        let mut ignored: HashSet<FieldId> = HashSet::new();
+        let mut clashing = Clashes::new();
+        // A struct's own field is no other spelling of a member. Each has the name that serde gives it.
+        let mut own_fields: HashMap<FieldId, String> = HashMap::new();
+        let mut untested = vec![&ids[..]];
+        while let Some(part) = untested.pop().filter(|part| !part.is_empty()) {
+            let is_written = |id| ignored.contains(&id) || part.binary_search(&id).is_ok();
+            let misfit = |id, text| if left_out.contains(&id) { text } else { MISFIT };
+            let with_fields = self.write(&|id, text| is_written(id).then_some(text));
+            let fits = is_same(&with_fields)?;
+            // A field that accepts any JSON still refuses to appear twice.
+            if fits
+                && is_same(&self.write_twice(&|id, text| is_written(id).then(|| misfit(id, text))))?
+            {
+                ignored.extend(part);
+            } else if let [id] = *part {
+                if fits {
+                    let twice = self.write_twice(&|other, text| (other == id).then_some(text));
+                    own_fields.extend(duplicate_field::<T>(&twice).map(|name| (id, name)));
+                } else {
+                    clashing.insert(id, duplicate_field::<T>(&with_fields));
+                }
+            } else {
+                untested.extend(<[_; 2]>::from(part.split_at(part.len() / 2)));
+            }
+        }
+        let not_renamed = ignored.iter().chain(own_fields.keys()).copied().collect();
+        if self.follow_renames(&not_renamed, &clashing)? {
+            return self.drop_known::<T>(is_old);
+        }
+        let mut objects = BTreeSet::new();
+        let mut skipped = HashSet::new();
+        self.retain_unknown(&mut |writer, id, field| {
+            let is_read = !ignored.contains(&id) && !clashing.contains_key(&id);
+            if is_old && is_read && field.text.starts_with(['{', '[']) {
+                objects.insert((id, field.text));
+                let name = own_fields.get(&id).map(String::as_str);
+                skipped.extend(writer.may_have_skipped(name).then_some(id));
+            }
+            true
+        });
+        let left_out = self.left_out::<T>(objects, &skipped, &mut is_same)?;
+        self.retain_unknown(&mut |_, id, field| {
+            field.is_left_out = left_out.contains(&(id, field.text));
+            ignored.contains(&id) || field.is_left_out
+        });
+        Ok(())
+    }
+
+    /// Replaces each field that the type writes under another key by the unknown fields below it. Returns whether there
+    /// was such a field.
+    ///
+    /// Serde names the member of an alias, and a key may differ only in case. Any other field that is not `ignored` must
+    /// clash or have a value in common with its member, because it may also be an object that the type has left out.
+    fn follow_renames(
+        &mut self,
+        ignored: &HashSet<FieldId>,
+        clashing: &Clashes,
+    ) -> Result<bool, MergeError> {
+        let mut has_rename = false;
+        let (members, unknown, added) = match &mut self.kind {
+            Kind::Scalar => return Ok(false),
+            Kind::Array(elements) => {
+                for element in elements {
+                    has_rename |= element.follow_renames(ignored, clashing)?;
+                }
+                return Ok(has_rename);
+            }
+            Kind::Object { members, unknown, added } => (members, unknown, added),
+        };
+        for (_, value) in members.iter_mut() {
+            has_rename |= value.follow_renames(ignored, clashing)?;
+        }
+        let id_of = field_ids(&self.writer, members);
+        let mut added_by_key: BTreeMap<String, Vec<usize>> = BTreeMap::new();
+        for index in std::mem::take(added) {
+            added_by_key.entry(members[index].0.to_lowercase()).or_default().push(index);
+        }
+        let mut unnamed = Vec::new();
+        for field in std::mem::take(unknown) {
+            let value = (!ignored.contains(&id_of(&field))).then_some(field.text.as_bytes());
+            let Some(value) = value.map(Json::parse).transpose()?.filter(Json::has_object) else {
+                unknown.push(field);
+                continue;
+            };
+            let alias_of = clashing.get(&id_of(&field)).and_then(Option::as_ref);
+            let same_key = added_by_key.get_mut(&alias_of.unwrap_or(&field.key).to_lowercase());
+            let by_key = same_key.filter(|indexes| indexes.len() == 1).and_then(Vec::pop);
+            let by_alias =
+                alias_of.and_then(|name| members.iter().position(|(key, _)| key == name));
+            match by_alias.or(by_key) {
+                Some(index) => {
+                    members[index].1.learn_unknown(value);
+                    has_rename = true;
+                }
+                None => unnamed.push((field, value)),
+            }
+        }
+        let added: Vec<usize> = added_by_key.into_values().flatten().collect();
+        let candidates = || added.iter().map(|at| &members[*at].1);
+        let mut twins: HashMap<String, usize> = HashMap::new();
+        for candidate in candidates().filter(|_| !unnamed.is_empty()) {
+            *twins.entry(candidate.content(Order::Ignored)).or_default() += 1;
+        }
+        let origins = origins(
+            candidates().map(Json::scalars),
+            unnamed.iter().map(|(_, value)| value.scalars()),
+            Sequence::Unknown,
+        );
+        let member_of: HashMap<usize, usize> = origins
+            .into_iter()
+            .zip(&added)
+            .filter_map(|(origin, at)| Some((origin?.index, *at)))
+            .collect();
+        for (index, (field, value)) in unnamed.into_iter().enumerate() {
+            let member = member_of.get(&index).map(|at| &mut members[*at].1);
+            let is_renamed = |member: &&mut Json<'_>| {
+                clashing.contains_key(&id_of(&field)) || member.shares_scalar(&value)
+            };
+            let Some(member) = member.filter(is_renamed) else {
+                unknown.push(field);
+                continue;
+            };
+            // A struct may convert a field into a member of another type, but all values of a map have one type.
+            if !self.writer.is_struct {
+                member.origin = Some(InferredOrigin { text: value.text, is_guess: false });
+            }
+            member.learn_unknown(value);
+            has_rename = true;
+            if member.has_unknown() && twins.get(&member.content(Order::Ignored)) > Some(&1) {
+                return Err(MergeError::TooManySpellings);
+            }
+        }
+        Ok(has_rename)
+    }
+
+    fn shares_scalar(&self, other: &Json<'_>) -> bool {
+        let others = other.scalars();
+        each_scalar(&self.scalars())
+            .any(|(keys, value)| others.get(keys).is_some_and(|values| values.contains(value)))
+    }
+}
+
+/// Returns the field of `T` that `text` has twice.
+fn duplicate_field<T: DeserializeOwned>(text: &str) -> Option<String> {
+    let message = serde_json::from_str::<T>(text).err()?.to_string();
+    Some(message.strip_prefix("duplicate field `")?.split_once('`')?.0.to_owned())
+}
