@@ -82,15 +82,18 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 /// unchanged element, wherever that moves.
 ///
 /// Keep the stored name when you rename a field: `#[serde(rename = "old")]`. With an `alias`, an older program adds the
-/// old name again, and the newer one then finds the field twice. A field with `skip_serializing` goes with the next
-/// write. If it may hold unknown fields, it stays until a [`set`](Self::set) where it cannot be told from a default that
-/// `skip_serializing_if` omits: with `flatten`, or if none of 64 members accepts another number, boolean or string. Your
-/// own `Serialize` should report such a default with `skip_field`.
+/// old name again, and the newer one then finds the field twice. A field with `skip_serializing` counts as removed. An
+/// object that `skip_serializing_if` omits stays if it has unknown fields.
 ///
-/// If an element with unknown fields vanishes while another appears in its array, or with one of its keys, the write
-/// fails with `BadData`, because the element may have been edited. Keep such elements in a map, whose keys identify them.
-/// It also fails if `T` spells the stored keys of a map or the elements of a set differently, and so cannot tell which
-/// of them has the unknown fields, or if it would have to decode more than 256 MiB to find them.
+/// The write fails with `BadData`, and changes nothing, if:
+///
+/// - An element with unknown fields vanishes while another appears in its array, or with one of its keys, because the
+///   element may have been edited. Keep such elements in a map, whose keys identify them.
+/// - `T` spells the stored keys of a map or the elements of a set differently, and so cannot tell which of them has the
+///   unknown fields.
+/// - `T` reads an object with unknown fields without writing it, and neither serde nor a trial with other values shows
+///   whether it ever would, as with `skip_serializing` beside `flatten`.
+/// - More than 256 MiB would have to be decoded to find the unknown fields.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

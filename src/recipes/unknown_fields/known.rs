@@ -1,15 +1,13 @@
 //! Tells the unknown fields from those that a type reads under another key, or without writing them.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::origins::{Sequence, each_scalar, origins};
-use super::{
-    FieldId, InferredOrigin, Json, Kind, MAX_TESTED_BYTES, MISFIT, MergeError, Order, decoded,
-    field_ids,
-};
+use super::trials::{Outcome, Trials};
+use super::{FieldId, Json, Kind, MISFIT, MergeError, Order, Role, field_ids};
 
 /// The fields that change what a document decodes to, each with the key of which it is an alias, if serde names that.
 type Clashes = HashMap<FieldId, Option<String>>;
@@ -20,28 +18,18 @@ impl<'a> Json<'a> {
         &mut self,
         is_old: bool,
     ) -> Result<(), MergeError> {
-        let decoded = decoded::<T>;
+        let mut trials = Trials::new::<T>(self.text);
+        self.learn_tags::<T>(&mut trials.budget)?;
         let mut ids = Vec::new();
         let mut left_out = HashSet::new();
         self.retain_unknown(&mut |_, id, field| {
             ids.push(id);
-            left_out.extend(field.is_left_out.then_some(id));
+            left_out.extend((field.role != Role::Ignored).then_some(id));
             true
         });
         ids.sort_unstable();
         ids.dedup();
-        // A type may fill in a random default, and then only the success of decoding can be compared.
-        let expected =
-            decoded(self.text).filter(|first| decoded(self.text).as_ref() == Some(first));
-        let mut tested_bytes = 0;
-        let mut is_same = |text: &str| {
-            tested_bytes += text.len();
-            match &expected {
-                _ if tested_bytes > MAX_TESTED_BYTES => Err(MergeError::TooManySpellings),
-                Some(expected) => Ok(decoded(text).as_ref() == Some(expected)),
-                None => Ok(serde_json::from_str::<T>(text).is_ok()),
-            }
-        };
+        let mut is_same = |text: &str| Ok(trials.run(text)? == Outcome::Same);
         // Usually all are ignored, and otherwise a bisection finds the few that are not.
         let mut ignored: HashSet<FieldId> = HashSet::new();
         let mut clashing = Clashes::new();
@@ -73,21 +61,20 @@ impl<'a> Json<'a> {
         if self.follow_renames(&not_renamed, &clashing)? {
             return self.drop_known::<T>(is_old);
         }
-        let mut objects = BTreeSet::new();
-        let mut skipped = HashSet::new();
+        let mut objects = BTreeMap::new();
         self.retain_unknown(&mut |writer, id, field| {
             let is_read = !ignored.contains(&id) && !clashing.contains_key(&id);
             if is_old && is_read && field.text.starts_with(['{', '[']) {
-                objects.insert((id, field.text));
                 let name = own_fields.get(&id).map(String::as_str);
-                skipped.extend(writer.may_have_skipped(name).then_some(id));
+                objects.insert((id, field.text), writer.omission(&field.key, name));
             }
             true
         });
-        let left_out = self.left_out::<T>(objects, &skipped, &mut is_same)?;
+        let roles = self.left_out(objects, &mut trials)?;
         self.retain_unknown(&mut |_, id, field| {
-            field.is_left_out = left_out.contains(&(id, field.text));
-            ignored.contains(&id) || field.is_left_out
+            let role = roles.get(&(id, field.text));
+            field.role = role.copied().unwrap_or(field.role);
+            ignored.contains(&id) || role.is_some()
         });
         Ok(())
     }
@@ -155,7 +142,7 @@ impl<'a> Json<'a> {
         let member_of: HashMap<usize, usize> = origins
             .into_iter()
             .zip(&added)
-            .filter_map(|(origin, at)| Some((origin?.index, *at)))
+            .filter_map(|(origin, at)| Some((origin?, *at)))
             .collect();
         for (index, (field, value)) in unnamed.into_iter().enumerate() {
             let member = member_of.get(&index).map(|at| &mut members[*at].1);
@@ -168,7 +155,7 @@ impl<'a> Json<'a> {
             };
             // A struct may convert a field into a member of another type, but all values of a map have one type.
             if !self.writer.is_struct {
-                member.origin = Some(InferredOrigin { text: value.text, is_guess: false });
+                member.origin = Some(value.text);
             }
             member.learn_unknown(value);
             has_rename = true;

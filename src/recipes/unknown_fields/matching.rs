@@ -5,10 +5,10 @@ use std::collections::{HashMap, HashSet};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::origins::{Origin, Sequence, origins};
-use super::{
-    InferredOrigin, Json, Kind, MAX_TESTED_BYTES, MergeError, Order, UnknownField, decoded, member,
-};
+use super::noise::Noise;
+use super::origins::{Sequence, origins};
+use super::trials::{Budget, rewritten};
+use super::{Json, Kind, MergeError, Order, Role, UnknownField, member};
 
 impl<'a> Json<'a> {
     /// Returns the text of the value, in which the arrays of the first `levels` end with their first element again.
@@ -57,7 +57,7 @@ impl<'a> Json<'a> {
     }
 
     /// Returns the outermost values below this one that have unknown fields from an inferred origin.
-    fn with_inferred_origin(&self) -> Vec<(&Json<'a>, InferredOrigin<'a>)> {
+    fn with_inferred_origin(&self) -> Vec<(&Json<'a>, &'a str)> {
         let mut found = Vec::new();
         for child in self.children() {
             match child.origin {
@@ -68,34 +68,40 @@ impl<'a> Json<'a> {
         found
     }
 
-    /// Whether each value that has unknown fields from an inferred origin is what that origin decodes to.
+    /// Whether each value that has unknown fields from an inferred origin is what that origin decodes to. This value
+    /// decodes from `source`.
     ///
     /// If so, the origin can take its place without changing the result. Two values with exchanged origins pass that test
     /// if both are replaced. So the values are numbered, and each test replaces those whose number has a certain bit.
     pub(super) fn has_true_origins<T: Serialize + DeserializeOwned>(
         &self,
-        is_random: &dyn Fn() -> bool,
+        source: &str,
     ) -> Result<bool, MergeError> {
         let mut level = self.with_inferred_origin();
-        let expected = if level.is_empty() { None } else { decoded::<T>(self.text) };
-        let mut tested_bytes = 0;
+        if level.is_empty() {
+            return Ok(true);
+        }
+        let Some(expected) = rewritten::<T>(self.text) else { return Ok(false) };
+        let expected = Json::parse(&expected)?;
+        let mut noise = Noise::default();
+        let mut content = noise.content(&expected);
+        let mut budget = Budget::default();
         while let Some(last_bit) = level.len().checked_ilog2() {
             for bit in 0..=last_bit {
                 let numbered = level.iter().zip(1_usize..);
                 let chosen = numbered.filter(|(_, number)| number >> bit & 1 == 1);
                 let chosen: Vec<_> = chosen.map(|(inferred, _)| *inferred).collect();
                 let text = self.with_origins(&chosen).ok_or(MergeError::Invalid)?;
-                tested_bytes += text.len();
-                if tested_bytes > MAX_TESTED_BYTES {
-                    return Err(MergeError::TooManySpellings);
-                }
-                let found = decoded::<T>(&text);
-                if found.is_some() && found == expected {
-                    continue;
-                }
-                // With a random default, the test says nothing, so only the content can show the origin.
-                if chosen.iter().any(|(_, origin)| origin.is_guess) || !is_random() {
-                    return Ok(false);
+                budget.spend(&text)?;
+                let Some(found) = rewritten::<T>(&text) else { return Ok(false) };
+                let found = Json::parse(&found)?;
+                if noise.content(&found) != content {
+                    // A clock can tick at any time.
+                    noise = Noise::of::<T>(self, source);
+                    content = noise.content(&expected);
+                    if noise.content(&found) != content {
+                        return Ok(false);
+                    }
                 }
             }
             level = level.iter().flat_map(|(value, _)| value.with_inferred_origin()).collect();
@@ -104,21 +110,16 @@ impl<'a> Json<'a> {
     }
 
     /// Returns the text of the value, in which `values`, in their order, are replaced by their origins.
-    fn with_origins(&self, values: &[(&Json<'a>, InferredOrigin<'a>)]) -> Option<String> {
+    fn with_origins(&self, values: &[(&Json<'a>, &'a str)]) -> Option<String> {
         let mut text = String::new();
         let mut copied = 0;
         for (value, origin) in values {
             let range = self.text.substr_range(value.text)?;
             text += self.text.get(copied..range.start)?;
-            text += origin.text;
+            text += origin;
             copied = range.end;
         }
         Some(text + self.text.get(copied..)?)
-    }
-
-    pub(super) fn mark_edited(&mut self) {
-        self.sequence = Sequence::Edited;
-        self.children_mut().for_each(Json::mark_edited);
     }
 
     /// Records the fields of `stored` that this value lacks.
@@ -135,9 +136,11 @@ impl<'a> Json<'a> {
                 for (key, value) in stored {
                     match known.get_mut(&*key) {
                         Some(member) => member.learn_unknown(value),
-                        None => {
-                            unknown.push(UnknownField { key, text: value.text, is_left_out: false })
-                        }
+                        None => unknown.push(UnknownField {
+                            key,
+                            text: value.text,
+                            role: Role::Ignored,
+                        }),
                     }
                 }
             }
@@ -156,10 +159,10 @@ impl<'a> Json<'a> {
                 );
                 let mut stored: Vec<_> = stored.into_iter().map(Some).collect();
                 for (element, origin) in elements.iter_mut().zip(origins) {
-                    if let Some(Origin { index, is_guess }) = origin
+                    if let Some(index) = origin
                         && let Some(stored) = stored.get_mut(index).and_then(Option::take)
                     {
-                        element.origin = Some(InferredOrigin { text: stored.text, is_guess });
+                        element.origin = Some(stored.text);
                         element.learn_unknown(stored);
                     }
                 }

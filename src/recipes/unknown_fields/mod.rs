@@ -12,7 +12,7 @@
 //!
 //! An object that the type reads but leaves out, as with `skip_serializing_if`, can have unknown fields, too. If it
 //! has any, it is kept whole, and gives them to the new value if that has the object. An object that the type
-//! never writes counts as removed.
+//! never writes counts as removed. Where the two cannot be told apart, nothing is written.
 //!
 //! Unknown values are copied as text, which keeps their numbers exact.
 
@@ -20,8 +20,11 @@ mod known;
 mod left_out;
 mod matching;
 mod moves;
+mod noise;
 mod origins;
 mod outline;
+mod tags;
+mod trials;
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::iter::repeat_n;
@@ -35,12 +38,11 @@ use zkcells_text::json::Members;
 use self::moves::Moves;
 use self::origins::{Scalars, Sequence};
 use self::outline::{Outline, Writer};
+use self::trials::rewritten;
 use crate::model::{Error, ErrorKind, ZkPath};
 
 /// The depth below which values count as text. Serde decodes no deeper, except into a `RawValue`.
 const MAX_DEPTH: usize = 128;
-/// How many bytes may be decoded to tell unknown fields from other spellings of known ones.
-const MAX_TESTED_BYTES: usize = 256 << 20;
 /// How many levels of arrays are tested for their order. Each can double the size of the test.
 const MAX_ARRAY_LEVELS: usize = 4;
 /// A value that hardly any field accepts. A type that decodes with it in place of a field ignores that field.
@@ -65,6 +67,11 @@ enum MergeError {
          are spelled; add the fields to the type, or rewrite the value with set"
     )]
     Ambiguous,
+    #[error(
+        "the field {0:?} may hold fields that this type does not know, and the type does not write it; add them to \
+         the type, or rewrite the value with set"
+    )]
+    NotWritten(String),
 }
 
 /// The value that stored JSON decodes to, as its type writes it.
@@ -110,9 +117,6 @@ fn merge<T: Serialize + DeserializeOwned>(
     old.learn_writers(outline);
     let stored = Json::parse(stored)?;
     let stored_text = stored.text;
-    let old_text = old.text;
-    // A default may come from a clock, or be random.
-    let is_random = || decoded::<T>(stored_text) != decoded::<T>(old_text);
     if let Some(repeated) = rewritten::<T>(&stored.with_repeats(MAX_ARRAY_LEVELS)) {
         old.learn_sequences(&Json::parse(&repeated)?, MAX_ARRAY_LEVELS);
     }
@@ -121,7 +125,7 @@ fn merge<T: Serialize + DeserializeOwned>(
     if !old.has_unknown() {
         return Ok(new.to_vec());
     }
-    if !old.has_true_origins::<T>(&is_random)? {
+    if !old.has_true_origins::<T>(stored_text)? {
         return Err(MergeError::Ambiguous);
     }
     let mut new = Json::parse(new)?;
@@ -130,20 +134,13 @@ fn merge<T: Serialize + DeserializeOwned>(
     moves.transfer(old, &mut new);
     moves.finish()?;
     new.drop_known::<T>(false)?;
-    if !new.has_true_origins::<T>(&is_random)? {
+    if !new.has_true_origins::<T>(new.text)? {
         return Err(MergeError::ElementReplaced);
     }
+    if let Some(key) = new.undecided_key() {
+        return Err(MergeError::NotWritten(key.to_owned()));
+    }
     Ok(new.write(&|_, value| Some(value)).into_bytes())
-}
-
-/// Returns a text that is equal for documents that decode to the same `T`.
-fn decoded<T: Serialize + DeserializeOwned>(text: &str) -> Option<String> {
-    Some(Json::parse(&rewritten::<T>(text)?).ok()?.content(Order::Ignored))
-}
-
-/// Returns the JSON of the `T` that `text` decodes to.
-fn rewritten<T: Serialize + DeserializeOwned>(text: &str) -> Option<Vec<u8>> {
-    serde_json::to_vec(&serde_json::from_str::<T>(text).ok()?).ok()
 }
 
 /// A JSON value with its text.
@@ -152,18 +149,10 @@ struct Json<'a> {
     kind: Kind<'a>,
     /// How the type treats this value, if it is an array.
     sequence: Sequence,
-    /// The type that has written it, if it is an object.
+    /// The type that has written it.
     writer: Writer,
-    /// Where its unknown fields come from, if neither its key nor its position says so.
-    origin: Option<InferredOrigin<'a>>,
-}
-
-/// The stored value from which a value seems to have been decoded.
-#[derive(Clone, Copy)]
-struct InferredOrigin<'a> {
-    text: &'a str,
-    /// Whether another one fits as well.
-    is_guess: bool,
+    /// The stored value from which it seems to have been decoded, if neither its key nor its position says so.
+    origin: Option<&'a str>,
 }
 
 enum Kind<'a> {
@@ -180,8 +169,17 @@ enum Kind<'a> {
 struct UnknownField<'a> {
     key: String,
     text: &'a str,
-    /// Whether it is an object with unknown fields that the type reads, but has left out.
-    is_left_out: bool,
+    role: Role,
+}
+
+/// Why a type has not written a stored field.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    Ignored,
+    /// It is an object with unknown fields that the type reads, but has left out because of its value.
+    LeftOut,
+    /// It is such an object, or one that the type never writes.
+    Undecided,
 }
 
 /// Identifies the fields with one key in the objects of one type and with the same known keys, which it treats alike.
@@ -189,6 +187,9 @@ type FieldId = u64;
 
 /// Chooses the text to write for an unknown field that has this id and text; `None` leaves it out.
 type Choice<'c, 'a> = &'c dyn Fn(FieldId, &'a str) -> Option<&'a str>;
+
+/// Selects scalars by the keys that lead to them, and by their text.
+type ScalarFilter<'f> = &'f dyn Fn(&[&str], &str) -> bool;
 
 /// Whether two arrays with the same elements in another order are equal. A set is written in any order.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -263,6 +264,21 @@ impl<'a> Json<'a> {
             || self.children().any(Json::has_unknown)
     }
 
+    /// Returns the key of a field that can neither stay nor go.
+    fn undecided_key(&self) -> Option<&str> {
+        let unknown =
+            if let Kind::Object { unknown, .. } = &self.kind { &unknown[..] } else { &[] };
+        let own = unknown.iter().find(|field| field.role == Role::Undecided);
+        own.map(|field| &*field.key).or_else(|| self.children().find_map(Json::undecided_key))
+    }
+
+    /// Returns the text of the value, with `replacement` in the place of `part`, which is a slice of it.
+    fn with_replaced(&self, part: &str, replacement: &str) -> Result<String, MergeError> {
+        let mut text = self.text.to_owned();
+        text.replace_range(self.text.substr_range(part).ok_or(MergeError::Invalid)?, replacement);
+        Ok(text)
+    }
+
     fn keys(&self) -> impl Iterator<Item = &str> {
         let members =
             if let Kind::Object { members, .. } = &self.kind { &members[..] } else { &[] };
@@ -307,7 +323,9 @@ impl<'a> Json<'a> {
                 let kept = unknown
                     .iter()
                     .filter_map(|it| Some((it, member(&it.key, choose(id_of(it), it.text)?))))
-                    .flat_map(|(it, text)| repeat_n(text, if it.is_left_out { 1 } else { copies }));
+                    .flat_map(|(it, text)| {
+                        repeat_n(text, if it.role == Role::Ignored { copies } else { 1 })
+                    });
                 format!("{{{}}}", known.chain(kept).collect::<Vec<_>>().join(","))
             }
         }
@@ -315,11 +333,34 @@ impl<'a> Json<'a> {
 
     /// Returns a text that is equal for values with the same known content.
     fn content(&self, order: Order) -> String {
+        self.content_without(order, &|_, _| false)
+    }
+
+    /// Returns that text without the scalars that `is_hidden` selects.
+    fn content_without(&self, order: Order, is_hidden: ScalarFilter<'_>) -> String {
+        self.content_below(&mut Vec::new(), order, is_hidden)
+    }
+
+    fn content_below<'j>(
+        &'j self,
+        keys: &mut Vec<&'j str>,
+        order: Order,
+        is_hidden: ScalarFilter<'_>,
+    ) -> String {
         let mut parts: Vec<String> = match &self.kind {
+            Kind::Scalar if is_hidden(keys, self.text) => return "?".to_owned(),
             Kind::Scalar => return self.text.to_owned(),
-            Kind::Array(elements) => elements.iter().map(|it| it.content(order)).collect(),
+            Kind::Array(elements) => {
+                elements.iter().map(|it| it.content_below(keys, order, is_hidden)).collect()
+            }
             Kind::Object { members, .. } => {
-                members.iter().map(|(key, value)| member(key, &value.content(order))).collect()
+                let texts = members.iter().map(|(key, value)| {
+                    keys.push(key);
+                    let content = value.content_below(keys, order, is_hidden);
+                    keys.pop();
+                    member(key, &content)
+                });
+                texts.collect()
             }
         };
         let is_object = matches!(self.kind, Kind::Object { .. });
@@ -373,10 +414,10 @@ fn field_ids(
     members: &[(String, Json<'_>)],
 ) -> impl Fn(&UnknownField<'_>) -> FieldId + use<> {
     let mut of_type = DefaultHasher::new();
-    writer.id.hash(&mut of_type);
+    (writer.id, writer.tag).hash(&mut of_type);
     let mut of_shape = of_type.clone();
-    // An alias clashes only where its field is written, and only the keys show a flattened untagged enum.
-    members.iter().for_each(|(key, _)| key.hash(&mut of_shape));
+    // An alias clashes only where its field is written, and only the members show a flattened untagged enum.
+    members.iter().for_each(|(key, value)| (key, value.writer.name).hash(&mut of_shape));
     move |field| {
         // Options that a type leaves out give its objects many shapes, which would each need a test.
         let mut id = if field.text == "null" { of_type.clone() } else { of_shape.clone() };

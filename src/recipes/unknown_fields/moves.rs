@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
-use super::{Json, Kind, MergeError, Order};
+use super::{Json, Kind, MergeError, Order, Role};
 
 /// The elements of arrays that have no counterpart so far, each with the number of its array.
 #[derive(Default)]
@@ -23,15 +23,14 @@ impl<'t, 'a> Moves<'t, 'a> {
                 let mut written: HashMap<&str, &mut Json<'a>> =
                     members.iter_mut().map(|(key, value)| (&**key, value)).collect();
                 for field in fields {
-                    match (written.get_mut(&*field.key), field.is_left_out) {
+                    match (written.get_mut(&*field.key), field.role) {
                         (None, _) => unknown.push(field),
-                        (Some(value), true) => {
-                            value.mark_edited();
+                        (Some(value), Role::LeftOut | Role::Undecided) => {
                             Json::parse(field.text.as_bytes())
                                 .into_iter()
                                 .for_each(|it| value.learn_unknown(it));
                         }
-                        (Some(_), false) => {}
+                        (Some(_), Role::Ignored) => {}
                     }
                 }
                 let positions: HashMap<String, usize> =

@@ -23,18 +23,8 @@ pub(super) enum Sequence {
     List,
     /// It has an order of its own, or none.
     Set,
-    /// The array has been edited since it was decoded, so any element may be new.
-    Edited,
     /// It could not be tested, as in a tuple.
     Unknown,
-}
-
-/// The stored element of an element.
-#[derive(Clone, Copy)]
-pub(super) struct Origin {
-    pub(super) index: usize,
-    /// Whether another one fits as well.
-    pub(super) is_guess: bool,
 }
 
 /// Which stored element an element may take as its origin.
@@ -48,12 +38,12 @@ enum Pass {
     Similar,
 }
 
-/// Returns for each of `elements` the element of `stored` from which it seems to have been decoded.
+/// Returns for each of `elements` the index of the element of `stored` from which it seems to have been decoded.
 pub(super) fn origins<'j>(
     elements: impl Iterator<Item = Scalars<'j>>,
     stored: impl Iterator<Item = Scalars<'j>>,
     sequence: Sequence,
-) -> Vec<Option<Origin>> {
+) -> Vec<Option<usize>> {
     let elements: Vec<_> = elements.collect();
     let stored: Vec<_> = stored.collect();
     let written: HashSet<_> = elements.iter().flat_map(each_scalar).collect();
@@ -68,7 +58,7 @@ pub(super) fn origins<'j>(
         && elements.len() == stored.len()
         && elements.iter().zip(&stored).all(|(one, other)| agree(one, other))
     {
-        return (0..elements.len()).map(|index| Some(Origin { index, is_guess: false })).collect();
+        return (0..elements.len()).map(Some).collect();
     }
     let mut having: HashMap<_, VecDeque<usize>> = HashMap::new();
     for (index, scalars) in stored.iter().enumerate() {
@@ -80,7 +70,7 @@ pub(super) fn origins<'j>(
         *counts.entry(scalar).or_default() += 1;
     }
     let mut is_taken = vec![false; stored.len()];
-    let mut origins: Vec<Option<Origin>> = vec![None; elements.len()];
+    let mut origins: Vec<Option<usize>> = vec![None; elements.len()];
     let mut passes = vec![Pass::Similar, Pass::Agreeing, Pass::Forced];
     let mut repeats = 0;
     while let Some(pass) = passes.pop() {
@@ -104,7 +94,7 @@ pub(super) fn origins<'j>(
             let Some((first, is_unique)) = fitting.next() else { continue };
             if pass != Pass::Forced || is_unique || fitting.all(|(other, _)| other == first) {
                 is_taken[first] = true;
-                *origin = Some(Origin { index: first, is_guess: pass != Pass::Forced });
+                *origin = Some(first);
                 has_match = true;
             }
         }
@@ -116,12 +106,5 @@ pub(super) fn origins<'j>(
     }
     // The type has changed the spelling of the others.
     let mut rest = (0..stored.len()).filter(|index| !is_taken[*index]);
-    let is_last = origins.iter().filter(|it| it.is_none_or(|it| it.is_guess)).count() == 1;
-    let complete = |origin: Option<Origin>| {
-        let Origin { index, is_guess } =
-            origin.or_else(|| Some(Origin { index: rest.next()?, is_guess: true }))?;
-        let is_certain = sequence != Sequence::Edited && is_last;
-        Some(Origin { index, is_guess: is_guess && !is_certain })
-    };
-    origins.into_iter().map(complete).collect()
+    origins.into_iter().map(|origin| origin.or_else(|| rest.next())).collect()
 }

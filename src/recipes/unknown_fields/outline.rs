@@ -1,7 +1,6 @@
 //! Records which Rust type writes each object of a value's JSON.
 
 use std::any::type_name;
-use std::collections::{HashMap, HashSet};
 use std::convert::identity;
 use std::fmt::Error;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
@@ -12,24 +11,47 @@ use serde::ser::{
     SerializeTupleStruct, SerializeTupleVariant, Serializer,
 };
 
-/// The most variants of an enum that only their tags tell apart. With more, those strings are data.
-const MAX_TAGS: usize = 16;
-
-/// The type that writes an object.
+/// The type that writes a value.
 #[derive(Default)]
 pub(super) struct Writer {
-    /// Identifies the type, and its variant.
+    /// Identifies the type of an object, and its variant.
     pub(super) id: u64,
+    /// Identifies the variant by its tag, which only decoding tells from data.
+    pub(super) tag: u64,
+    /// The name of the type that an object or an array has for this value.
+    pub(super) name: &'static str,
     /// Whether it is a struct. Serde writes a struct with `flatten` as a map.
     pub(super) is_struct: bool,
     /// The fields that it has reported as skipped, as a derived struct does for `skip_serializing_if`.
     skipped: Vec<&'static str>,
+    /// Whether it is a struct, and nothing shows that it has skipped a field without reporting it.
+    reports_skips: bool,
+}
+
+/// Why a type has not written a field, by its own report.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Omission {
+    /// It would write another value.
+    Conditional,
+    /// The field is none of those that it writes or skips.
+    Permanent,
+    Unreported,
 }
 
 impl Writer {
-    /// Whether it may have left out the field `name`, or any field, because of its value. A map does not report that.
-    pub(super) fn may_have_skipped(&self, name: Option<&str>) -> bool {
-        !self.is_struct || self.skipped.iter().any(|key| name.is_none_or(|name| name == *key))
+    /// Returns why it has not written the stored field `key`. `name` is the field that it reads from that key, if known.
+    pub(super) fn omission(&self, key: &str, name: Option<&str>) -> Omission {
+        if self.skipped.contains(&name.unwrap_or(key)) {
+            Omission::Conditional
+        } else if self.reports_skips && (name.is_some() || self.skipped.is_empty()) {
+            Omission::Permanent
+        } else {
+            Omission::Unreported
+        }
+    }
+
+    pub(super) fn is_str(&self) -> bool {
+        self.name == type_name::<str>()
     }
 }
 
@@ -37,33 +59,14 @@ impl Writer {
 #[derive(Default)]
 pub(super) struct Outline {
     pub(super) writer: Writer,
-    /// A hash of this string, or of the members of the type `str`, as which serde writes the tag of an enum.
-    tag: u64,
     /// The elements or members, in the order in which they are written.
     pub(super) children: Vec<Outline>,
 }
 
 impl Outline {
     /// Returns the outline of `value`. It is empty if `value` has no JSON form.
-    pub(super) fn of<T: Serialize>(value: &T) -> Self {
-        let mut outline = Outline::record(value);
-        let mut tags: HashMap<u64, HashSet<u64>> = HashMap::new();
-        outline.visit(&mut |it| _ = tags.entry(it.writer.id).or_default().insert(it.tag));
-        outline.visit(&mut |it| {
-            if tags.get(&it.writer.id).is_some_and(|tags| tags.len() <= MAX_TAGS) {
-                it.writer.id ^= it.tag;
-            }
-        });
-        outline
-    }
-
-    fn record<T: Serialize + ?Sized>(value: &T) -> Self {
+    pub(super) fn of<T: Serialize + ?Sized>(value: &T) -> Self {
         value.serialize(Recorder::new(type_name::<T>())).unwrap_or_default()
-    }
-
-    fn visit(&mut self, visitor: &mut dyn FnMut(&mut Outline)) {
-        visitor(self);
-        self.children.iter_mut().for_each(|child| child.visit(visitor));
     }
 
     /// Returns the object whose only member is named after the variant of this value.
@@ -75,7 +78,10 @@ impl Outline {
 /// The serializer of one value.
 struct Recorder {
     id: DefaultHasher,
-    tag: DefaultHasher,
+    /// Whether serde replays a buffered value, as for a flattened variant. Its buffer has no skipped fields.
+    is_replayed: bool,
+    /// How many fields a struct has announced.
+    length: Option<usize>,
     outline: Outline,
 }
 
@@ -83,7 +89,8 @@ impl Recorder {
     fn new(name: &'static str) -> Self {
         let recorder = Recorder {
             id: DefaultHasher::new(),
-            tag: DefaultHasher::new(),
+            is_replayed: name.contains("serde::private::"),
+            length: None,
             outline: Outline::default(),
         };
         recorder.with(name)
@@ -95,17 +102,16 @@ impl Recorder {
     }
 
     fn add<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-        let child = Outline::record(value);
-        if type_name::<T>() == type_name::<str>() {
-            child.tag.hash(&mut self.tag);
-        }
+        let mut child = Outline::of(value);
+        child.writer.name = type_name::<T>();
         self.outline.children.push(child);
         Ok(())
     }
 
     fn finish(mut self) -> Outline {
         self.outline.writer.id = self.id.finish();
-        self.outline.tag = self.tag.finish();
+        self.outline.writer.reports_skips =
+            !self.is_replayed && self.length == Some(self.outline.children.len());
         self.outline
     }
 }
@@ -145,6 +151,7 @@ impl Serializer for Recorder {
         serialize_f32(f32);
         serialize_f64(f64);
         serialize_char(char);
+        serialize_str(&str);
         serialize_bytes(&[u8]);
         serialize_none();
         serialize_unit();
@@ -152,13 +159,8 @@ impl Serializer for Recorder {
         serialize_unit_variant(&'static str, u32, &'static str);
     }
 
-    fn serialize_str(mut self, text: &str) -> Result<Outline, Error> {
-        text.hash(&mut self.tag);
-        Ok(Outline { tag: self.tag.finish(), ..Outline::default() })
-    }
-
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<Outline, Error> {
-        Ok(Outline::record(value))
+        Ok(Outline::of(value))
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(
@@ -166,7 +168,7 @@ impl Serializer for Recorder {
         _: &'static str,
         value: &T,
     ) -> Result<Outline, Error> {
-        Ok(Outline::record(value))
+        Ok(Outline::of(value))
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
@@ -176,7 +178,7 @@ impl Serializer for Recorder {
         _: &'static str,
         value: &T,
     ) -> Result<Outline, Error> {
-        Ok(Outline::record(value).in_variant())
+        Ok(Outline::of(value).in_variant())
     }
 
     fn serialize_seq(self, _: Option<usize>) -> Result<Self, Error> {
@@ -205,8 +207,9 @@ impl Serializer for Recorder {
         Ok(self)
     }
 
-    fn serialize_struct(mut self, name: &'static str, _: usize) -> Result<Self, Error> {
+    fn serialize_struct(mut self, name: &'static str, length: usize) -> Result<Self, Error> {
         self.outline.writer.is_struct = true;
+        self.length = Some(length);
         Ok(self.with(name))
     }
 

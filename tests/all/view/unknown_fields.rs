@@ -683,17 +683,18 @@ async fn a_flattened_object_that_was_left_out_keeps_its_unknown_fields() {
     assert_eq!(result.unwrap(), r#"{"n":2,"limit":{"w":0,"x":5},"y":1}"#);
 }
 
+fn next_id() -> u64 {
+    static NEXT: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
+    NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed)
+}
+
 #[tokio::test]
 async fn a_random_default_prevents_no_update() {
     #[derive(Debug, Serialize, Deserialize)]
     struct Task {
         name: String,
-        #[serde(default = "new_id")]
+        #[serde(default = "next_id")]
         id: u64,
-    }
-    fn new_id() -> u64 {
-        static NEXT: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
-        NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed)
     }
     let conn = MemoryConn::new();
     let stored = r#"[{"name":"a","x":"a"},{"name":"b","x":"b"}]"#;
@@ -802,4 +803,180 @@ async fn an_object_keeps_its_unknown_fields_whatever_leaves_it_out() {
         let result = edited(&stored, |outer: &mut Outer| outer.pool.hosts.push("a".into()));
         assert_eq!(result.await.unwrap(), expected);
     }
+}
+
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Flat<T> {
+    n: u32,
+    #[serde(flatten)]
+    inner: T,
+}
+
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Legacy<T: Default> {
+    #[serde(default, skip_serializing)]
+    legacy: T,
+}
+
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+struct Route {
+    to: Option<std::net::IpAddr>,
+}
+
+#[tokio::test]
+async fn a_cleared_field_that_the_type_never_writes_does_not_come_back() {
+    async fn cleared<T>(legacy: &str) -> [Result<String, ErrorKind>; 2]
+    where
+        T: Serialize + DeserializeOwned + PartialEq + Debug + Default,
+    {
+        let stored = format!(r#"{{"n":0,"legacy":{legacy},"y":1}}"#);
+        [
+            edited(&stored, |it: &mut Legacy<T>| it.legacy = T::default()).await,
+            edited(&stored, |it: &mut Flat<Legacy<T>>| it.inner.legacy = T::default()).await,
+        ]
+    }
+    let removed = || Ok(r#"{"n":0,"y":1}"#.to_owned());
+    let refused = || Err(ErrorKind::BadData);
+    assert_eq!(cleared::<Weight>(r#"{"w":7}"#).await, [removed(), removed()]);
+    assert_eq!(cleared::<Weight>(r#"{"w":7,"x":1}"#).await, [removed(), refused()]);
+    assert_eq!(cleared::<Option<Weight>>(r#"{"x":1}"#).await, [removed(), refused()]);
+    assert_eq!(cleared::<Option<Route>>(r#"{"to":"::1","x":1}"#).await, [removed(), refused()]);
+    assert_eq!(cleared::<Route>(r#"{"to":"::1","x":1}"#).await, [refused(), refused()]);
+    assert_eq!(cleared::<Vec<Weight>>(r#"[{"x":1}]"#).await, [refused(), refused()]);
+    let routes = (0..100).map(|key| format!(r#""{key}":"::1""#)).collect::<Vec<_>>().join(",");
+    let routes = cleared::<BTreeMap<String, std::net::IpAddr>>(&format!("{{{routes}}}")).await;
+    assert!(routes.iter().all(|it| *it == removed() || *it == refused()), "{routes:?}");
+}
+
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+struct Routes {
+    routes: Vec<std::net::IpAddr>,
+    timeout: u32,
+}
+
+impl Routes {
+    fn is_unused(&self) -> bool {
+        self.routes.is_empty()
+    }
+}
+
+#[tokio::test]
+async fn an_object_that_is_left_out_without_a_report_is_never_lost() {
+    #[derive(Debug, PartialEq, Deserialize)]
+    struct Own {
+        #[serde(default)]
+        table: Routes,
+    }
+    impl Serialize for Own {
+        fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+            use serde::ser::SerializeStruct as _;
+            let mut fields = serializer.serialize_struct("Own", 1)?;
+            if !self.table.is_unused() {
+                fields.serialize_field("table", &self.table)?;
+            }
+            fields.end()
+        }
+    }
+    // Serde buffers a flattened variant, and forgets what it has skipped.
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum Buffered {
+        Proxy {
+            #[serde(default, skip_serializing_if = "Routes::is_unused")]
+            table: Routes,
+        },
+    }
+    let stored = r#"{"table":{"routes":[],"timeout":30,"x":1}}"#;
+    assert_eq!(edited(stored, |_: &mut Own| {}).await, Err(ErrorKind::BadData));
+    let variant = format!(r#"{{"n":1,"Proxy":{stored}}}"#);
+    assert_eq!(edited(&variant, |_: &mut Flat<Buffered>| {}).await, Err(ErrorKind::BadData));
+
+    let used = edited(stored, |own: &mut Own| own.table.routes.push([10, 0, 0, 1].into())).await;
+    assert_eq!(used.unwrap(), r#"{"table":{"routes":["10.0.0.1"],"timeout":30,"x":1}}"#);
+    let removed = edited(&format!("[{stored}]"), |all: &mut Vec<Own>| all.clear()).await;
+    assert_eq!(removed.unwrap(), "[]");
+}
+
+#[tokio::test]
+async fn a_random_default_excuses_no_wrong_match() {
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Outer {
+        #[serde(default = "next_id")]
+        id: u64,
+        pair: (Host, BTreeSet<Peer>),
+    }
+    let conn = MemoryConn::new();
+    let stored = r#"{"pair":[{"name":"a"},[{"address":"::2","x":2},{"address":"::1","x":1}]]}"#;
+    conn.create("/n", stored, Mode::Persistent).await.unwrap();
+    let node = TypedNode::<Outer>::new(conn.clone(), "/n");
+    assert_eq!(node.update(|old| Ok(old.unwrap())).await.unwrap_err().kind(), ErrorKind::BadData);
+    assert_eq!(conn.get("/n").await.unwrap().data, stored);
+}
+
+#[tokio::test]
+async fn a_clock_that_the_type_only_writes_costs_no_field_whenever_it_ticks() {
+    use std::cell::Cell;
+    thread_local!(static READS_UNTIL_TICK: Cell<u32> = const { Cell::new(0) });
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Status {
+        n: u32,
+        #[serde(skip_deserializing, default = "now")]
+        at: u32,
+    }
+    fn now() -> u32 {
+        u32::from(READS_UNTIL_TICK.replace(READS_UNTIL_TICK.get().saturating_sub(1)) == 0)
+    }
+    for reads in 0..20 {
+        let conn = MemoryConn::new();
+        conn.create("/n", r#"{"n":1,"x":1}"#, Mode::Persistent).await.unwrap();
+        READS_UNTIL_TICK.set(reads);
+        let node = TypedNode::<Status>::new(conn.clone(), "/n");
+        node.update(|old| Ok(Status { n: 2, ..old.unwrap() })).await.unwrap();
+        let data = conn.get("/n").await.unwrap().data;
+        assert!(data.ends_with(br#","x":1}"#), "{reads}: {data:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_field_stays_although_one_of_many_variants_knows_its_key() {
+    macro_rules! stores {
+        ($($name:ident)*) => {
+            #[derive(Debug, PartialEq, Serialize, Deserialize)]
+            #[serde(tag = "kind")]
+            enum Store {
+                Old {
+                    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+                    tags: Vec<String>,
+                },
+                $($name,)*
+            }
+            const NAMES: &[&str] = &[$(stringify!($name)),*];
+        };
+    }
+    stores!(A B C D E F G H I J K L M N O P Q R S T);
+    let new = NAMES.iter().map(|name| format!(r#"{{"n":1,"kind":"{name}","tags":["t"]}}"#));
+    let new = new.collect::<Vec<_>>().join(",");
+    let stored = format!(r#"[{{"n":1,"kind":"Old","tags":[]}},{new}]"#);
+    let result = edited(&stored, |_: &mut Vec<Flat<Store>>| {}).await;
+    assert_eq!(result.unwrap(), format!(r#"[{{"n":1,"kind":"Old"}},{new}]"#));
+}
+
+#[tokio::test]
+async fn a_field_stays_although_an_untagged_variant_with_the_same_keys_knows_it() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(untagged)]
+    enum Target {
+        Port {
+            to: u16,
+            #[serde(default, skip_serializing_if = "Vec::is_empty")]
+            tags: Vec<String>,
+        },
+        Name {
+            to: String,
+        },
+    }
+    let stored = r#"[{"n":1,"to":80,"tags":[]},{"n":2,"to":"a","tags":["t"]}]"#;
+    let result = edited(stored, |_: &mut Vec<Flat<Target>>| {}).await;
+    assert_eq!(result.unwrap(), r#"[{"n":1,"to":80},{"n":2,"to":"a","tags":["t"]}]"#);
 }
