@@ -82,18 +82,21 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 /// unchanged element, wherever that moves.
 ///
 /// Keep the stored name when you rename a field: `#[serde(rename = "old")]`. With an `alias`, an older program adds the
-/// old name again, and the newer one then finds the field twice. A field with `skip_serializing` counts as removed. An
-/// object that `skip_serializing_if` omits stays if it has unknown fields.
+/// old name again, and the newer one then finds the field twice. A field with `skip_serializing` counts as removed,
+/// with all that it holds, and so does an option that is `None`. A struct that `skip_serializing_if` omits stays if it has
+/// unknown fields.
 ///
 /// The write fails with `BadData`, and changes nothing, if:
 ///
-/// - An element with unknown fields vanishes while another appears in its array, or with one of its keys, because the
-///   element may have been edited. Keep such elements in a map, whose keys identify them.
+/// - An element with unknown fields vanishes while another appears in its array, or a similar one in another array,
+///   because the element may have been edited. Keep such elements in a map, whose keys identify them. For
+///   `compare_and_set`, a default that is random or from a clock counts as an edit.
 /// - `T` spells the stored keys of a map or the elements of a set differently, and so cannot tell which of them has the
 ///   unknown fields.
-/// - `T` reads an object with unknown fields without writing it, and neither serde nor a trial with other values shows
-///   whether it ever would, as with `skip_serializing` beside `flatten`.
-/// - More than 256 MiB would have to be decoded to find the unknown fields.
+/// - `T` omits an object with unknown fields, and neither serde nor a trial with other values shows whether it always
+///   does, as with `skip_serializing` beside `flatten`.
+/// - The update makes `T` omit a struct with unknown fields, and that struct does not decode without its known ones.
+/// - One step of the search for unknown fields would have to decode more than 256 MiB.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -371,7 +374,8 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
         .await
     }
 
-    /// Replaces the value by the result of `compute`, and returns it. [Unknown fields](Self#unknown-fields) are kept.
+    /// Replaces the value by the result of `compute`, and returns it with its stat. [Unknown fields](Self#unknown-fields)
+    /// are kept.
     ///
     /// `compute` gets the current value, or `None` if the node is missing or [unwritten](Self#empty-nodes). It is called again after a
     /// conflicting write. An update is never applied twice. It can overwrite a node that another client

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::complaint::Complaint;
 use super::origins::{Sequence, each_scalar, origins};
 use super::trials::{Outcome, Trials};
 use super::{FieldId, Json, Kind, MISFIT, MergeError, Order, Role, field_ids};
@@ -49,9 +50,11 @@ impl<'a> Json<'a> {
             } else if let [id] = *part {
                 if fits {
                     let twice = self.write_twice(&|other, text| (other == id).then_some(text));
-                    own_fields.extend(duplicate_field::<T>(&twice).map(|name| (id, name)));
+                    own_fields.extend(
+                        Complaint::of::<T>(&twice).duplicate_field().map(|name| (id, name)),
+                    );
                 } else {
-                    clashing.insert(id, duplicate_field::<T>(&with_fields));
+                    clashing.insert(id, Complaint::of::<T>(&with_fields).duplicate_field());
                 }
             } else {
                 untested.extend(<[_; 2]>::from(part.split_at(part.len() / 2)));
@@ -160,7 +163,7 @@ impl<'a> Json<'a> {
             member.learn_unknown(value);
             has_rename = true;
             if member.has_unknown() && twins.get(&member.content(Order::Ignored)) > Some(&1) {
-                return Err(MergeError::TooManySpellings);
+                return Err(MergeError::Ambiguous);
             }
         }
         Ok(has_rename)
@@ -171,10 +174,4 @@ impl<'a> Json<'a> {
         each_scalar(&self.scalars())
             .any(|(keys, value)| others.get(keys).is_some_and(|values| values.contains(value)))
     }
-}
-
-/// Returns the field of `T` that `text` has twice.
-fn duplicate_field<T: DeserializeOwned>(text: &str) -> Option<String> {
-    let message = serde_json::from_str::<T>(text).err()?.to_string();
-    Some(message.strip_prefix("duplicate field `")?.split_once('`')?.0.to_owned())
 }

@@ -57,7 +57,7 @@ impl<'a> Json<'a> {
     }
 
     /// Returns the outermost values below this one that have unknown fields from an inferred origin.
-    fn with_inferred_origin(&self) -> Vec<(&Json<'a>, &'a str)> {
+    pub(super) fn with_inferred_origin(&self) -> Vec<(&Json<'a>, &'a str)> {
         let mut found = Vec::new();
         for child in self.children() {
             match child.origin {

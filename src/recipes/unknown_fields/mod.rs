@@ -16,6 +16,8 @@
 //!
 //! Unknown values are copied as text, which keeps their numbers exact.
 
+mod complaint;
+mod emptied;
 mod known;
 mod left_out;
 mod matching;
@@ -52,26 +54,35 @@ const MISFIT: &str = r#"[[{"":[null]}]]"#;
 #[derive(Debug, thiserror::Error)]
 enum MergeError {
     #[error(
-        "an element of an array has fields that this type does not know, and would lose them by being replaced or \
-         edited; add them to the type, or discard them by removing the element in an update of its own"
+        "an element of an array has the field {0:?}, which this type does not know, and would lose it by being \
+         replaced or edited; add it to the type, or discard it by removing the element in an update of its own"
     )]
-    ElementReplaced,
+    ElementReplaced(String),
     #[error("a field that this type does not know is not valid JSON")]
     Invalid,
     #[error(
-        "too many keys are spelled otherwise than this type writes them; rewrite the value with set"
+        "too many keys are spelled otherwise than this type writes them; rewrite the value with set, which discards \
+         the fields that the type does not know"
     )]
     TooManySpellings,
     #[error(
         "the entries of a set or a map have fields that this type does not know, and cannot be told apart as they \
-         are spelled; add the fields to the type, or rewrite the value with set"
+         are spelled; add the fields to the type, or discard all unknown fields with set"
     )]
     Ambiguous,
     #[error(
         "the field {0:?} may hold fields that this type does not know, and the type does not write it; add them to \
-         the type, or rewrite the value with set"
+         the type, or discard all unknown fields with set"
     )]
     NotWritten(String),
+}
+
+impl MergeError {
+    /// Returns the error for `elements`, which would lose their unknown fields.
+    fn replaced<'j>(mut elements: impl Iterator<Item = &'j Json<'j>>) -> Self {
+        let key = elements.find_map(|element| element.unknown_key(&|_| true));
+        MergeError::ElementReplaced(key.unwrap_or_default().to_owned())
+    }
 }
 
 /// The value that stored JSON decodes to, as its type writes it.
@@ -113,11 +124,11 @@ fn merge<T: Serialize + DeserializeOwned>(
     if stored == json {
         return Ok(new.to_vec());
     }
-    let mut old = Json::parse(&json)?;
-    old.learn_writers(outline);
+    let mut old = Json::written(&json, outline)?;
     let stored = Json::parse(stored)?;
     let stored_text = stored.text;
-    if let Some(repeated) = rewritten::<T>(&stored.with_repeats(MAX_ARRAY_LEVELS)) {
+    // The copies of a stored element could get different defaults.
+    if let Some(repeated) = rewritten::<T>(&old.with_repeats(MAX_ARRAY_LEVELS)) {
         old.learn_sequences(&Json::parse(&repeated)?, MAX_ARRAY_LEVELS);
     }
     old.learn_unknown(stored);
@@ -128,16 +139,21 @@ fn merge<T: Serialize + DeserializeOwned>(
     if !old.has_true_origins::<T>(stored_text)? {
         return Err(MergeError::Ambiguous);
     }
-    let mut new = Json::parse(new)?;
-    new.learn_writers(Outline::of(value));
+    let new = Json::written(new, Outline::of(value))?;
+    let framed = emptied::with_frames::<T>(&old, &new)?;
+    let mut new = match &framed {
+        Some(text) => Json::written(text.as_bytes(), Outline::of(value))?,
+        None => new,
+    };
     let mut moves = Moves::default();
     moves.transfer(old, &mut new);
     moves.finish()?;
     new.drop_known::<T>(false)?;
     if !new.has_true_origins::<T>(new.text)? {
-        return Err(MergeError::ElementReplaced);
+        let elements = new.with_inferred_origin();
+        return Err(MergeError::replaced(elements.into_iter().map(|(element, _)| element)));
     }
-    if let Some(key) = new.undecided_key() {
+    if let Some(key) = new.unknown_key(&|role| role == Role::Undecided) {
         return Err(MergeError::NotWritten(key.to_owned()));
     }
     Ok(new.write(&|_, value| Some(value)).into_bytes())
@@ -204,6 +220,13 @@ impl<'a> Json<'a> {
         parsed.map_err(|_| MergeError::Invalid)
     }
 
+    /// Parses the JSON of a value that has this `outline`.
+    fn written(data: &'a [u8], outline: Outline) -> Result<Self, MergeError> {
+        let mut json = Json::parse(data)?;
+        json.learn_writers(outline);
+        Ok(json)
+    }
+
     fn of(raw: &'a RawValue, depth: usize) -> serde_json::Result<Self> {
         let text = raw.get();
         let kind = match text.as_bytes().first() {
@@ -260,16 +283,15 @@ impl<'a> Json<'a> {
     }
 
     fn has_unknown(&self) -> bool {
-        matches!(&self.kind, Kind::Object { unknown, .. } if !unknown.is_empty())
-            || self.children().any(Json::has_unknown)
+        self.unknown_key(&|_| true).is_some()
     }
 
-    /// Returns the key of a field that can neither stay nor go.
-    fn undecided_key(&self) -> Option<&str> {
+    /// Returns the key of the first unknown field whose role `is_wanted`.
+    fn unknown_key(&self, is_wanted: &dyn Fn(Role) -> bool) -> Option<&str> {
         let unknown =
             if let Kind::Object { unknown, .. } = &self.kind { &unknown[..] } else { &[] };
-        let own = unknown.iter().find(|field| field.role == Role::Undecided);
-        own.map(|field| &*field.key).or_else(|| self.children().find_map(Json::undecided_key))
+        let own = unknown.iter().find(|field| is_wanted(field.role)).map(|field| &*field.key);
+        own.or_else(|| self.children().find_map(|child| child.unknown_key(is_wanted)))
     }
 
     /// Returns the text of the value, with `replacement` in the place of `part`, which is a slice of it.

@@ -44,7 +44,19 @@ impl<'t, 'a> Moves<'t, 'a> {
                 }
                 old.into_iter().flatten().for_each(|removed| self.add_vanished(removed.kind));
             }
-            (Kind::Array(old), Kind::Array(new)) => {
+            (Kind::Array(mut old), Kind::Array(new)) => {
+                // Equal elements are paired in their order, which would shift those after a removed one.
+                let is_equal = |(one, other): &(&Json<'_>, &Json<'_>)| {
+                    one.content(Order::Matters) == other.content(Order::Matters)
+                };
+                let start = old.iter().zip(&*new).take_while(is_equal).count();
+                let ends = old[start..].iter().rev().zip(new[start..].iter().rev());
+                let end = ends.take_while(is_equal).count();
+                let before_end = new.len() - end;
+                let (new, new_end) = new.split_at_mut(before_end);
+                for (old, new) in old.split_off(old.len() - end).into_iter().zip(new_end) {
+                    self.transfer(old, new);
+                }
                 let array = self.next_array();
                 let old = old.into_iter().map(|element| (array, element)).collect();
                 self.pair(old, new.iter_mut().map(|element| (array, element)).collect());
@@ -86,11 +98,11 @@ impl<'t, 'a> Moves<'t, 'a> {
         let grown: HashSet<usize> = self.appeared.iter().map(|(array, _)| *array).collect();
         // In another array, only an object with one of its keys can be the same element.
         let new_keys: HashSet<&str> = self.appeared.iter().flat_map(|(_, it)| it.keys()).collect();
-        let is_lost = self.vanished.iter().any(|(array, it)| {
+        let lost = self.vanished.iter().find(|(array, it)| {
             (grown.contains(array) || it.keys().any(|key| new_keys.contains(key)))
                 && it.has_unknown()
         });
-        if is_lost { Err(MergeError::ElementReplaced) } else { Ok(()) }
+        lost.map_or(Ok(()), |(_, element)| Err(MergeError::replaced([element].into_iter())))
     }
 
     /// Adds the elements of the outermost arrays in a value that was removed.

@@ -4,6 +4,7 @@ use std::any::type_name;
 use std::convert::identity;
 use std::fmt::Error;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::panic::Location;
 
 use serde::Serialize;
 use serde::ser::{
@@ -22,10 +23,12 @@ pub(super) struct Writer {
     pub(super) name: &'static str,
     /// Whether it is a struct. Serde writes a struct with `flatten` as a map.
     pub(super) is_struct: bool,
+    /// Whether it is a struct, with or without `flatten`, and neither the content of an option nor a variant.
+    pub(super) is_required_struct: bool,
     /// The fields that it has reported as skipped, as a derived struct does for `skip_serializing_if`.
     skipped: Vec<&'static str>,
-    /// Whether it is a struct, and nothing shows that it has skipped a field without reporting it.
-    reports_skips: bool,
+    /// Whether it is a struct with a derived serializer. Others need not report what they skip.
+    is_derived: bool,
 }
 
 /// Why a type has not written a field, by its own report.
@@ -43,7 +46,7 @@ impl Writer {
     pub(super) fn omission(&self, key: &str, name: Option<&str>) -> Omission {
         if self.skipped.contains(&name.unwrap_or(key)) {
             Omission::Conditional
-        } else if self.reports_skips && (name.is_some() || self.skipped.is_empty()) {
+        } else if self.is_derived && (name.is_some() || self.skipped.is_empty()) {
             Omission::Permanent
         } else {
             Omission::Unreported
@@ -73,26 +76,25 @@ impl Outline {
     fn in_variant(self) -> Self {
         Outline { children: vec![self], ..Outline::default() }
     }
+
+    fn in_option(mut self) -> Self {
+        self.writer.is_required_struct = false;
+        self
+    }
 }
 
 /// The serializer of one value.
 struct Recorder {
     id: DefaultHasher,
-    /// Whether serde replays a buffered value, as for a flattened variant. Its buffer has no skipped fields.
-    is_replayed: bool,
-    /// How many fields a struct has announced.
-    length: Option<usize>,
+    /// The code that has last written to a struct. All calls of a derived serializer have the place of the `derive`.
+    caller: Option<&'static Location<'static>>,
     outline: Outline,
 }
 
 impl Recorder {
     fn new(name: &'static str) -> Self {
-        let recorder = Recorder {
-            id: DefaultHasher::new(),
-            is_replayed: name.contains("serde::private::"),
-            length: None,
-            outline: Outline::default(),
-        };
+        let recorder =
+            Recorder { id: DefaultHasher::new(), caller: None, outline: Outline::default() };
         recorder.with(name)
     }
 
@@ -110,8 +112,6 @@ impl Recorder {
 
     fn finish(mut self) -> Outline {
         self.outline.writer.id = self.id.finish();
-        self.outline.writer.reports_skips =
-            !self.is_replayed && self.length == Some(self.outline.children.len());
         self.outline
     }
 }
@@ -160,7 +160,7 @@ impl Serializer for Recorder {
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<Outline, Error> {
-        Ok(Outline::of(value))
+        Ok(Outline::of(value).in_option())
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(
@@ -203,16 +203,21 @@ impl Serializer for Recorder {
         Ok(self)
     }
 
-    fn serialize_map(self, _: Option<usize>) -> Result<Self, Error> {
+    fn serialize_map(mut self, length: Option<usize>) -> Result<Self, Error> {
+        // A map knows its length.
+        self.outline.writer.is_required_struct = length.is_none();
         Ok(self)
     }
 
-    fn serialize_struct(mut self, name: &'static str, length: usize) -> Result<Self, Error> {
+    #[track_caller]
+    fn serialize_struct(mut self, name: &'static str, _: usize) -> Result<Self, Error> {
         self.outline.writer.is_struct = true;
-        self.length = Some(length);
+        self.outline.writer.is_required_struct = true;
+        self.caller = Some(Location::caller());
         Ok(self.with(name))
     }
 
+    #[track_caller]
     fn serialize_struct_variant(
         self,
         name: &'static str,
@@ -263,12 +268,14 @@ macro_rules! structs {
             type Ok = Outline;
             type Error = Error;
 
+            #[track_caller]
             fn serialize_field<T: Serialize + ?Sized>(
                 &mut self,
                 key: &'static str,
                 value: &T,
             ) -> Result<(), Error> {
                 key.hash(&mut self.id);
+                self.caller = Some(Location::caller());
                 self.add(value)
             }
 
@@ -278,7 +285,9 @@ macro_rules! structs {
                 Ok(())
             }
 
-            fn end(self) -> Result<Outline, Error> {
+            #[track_caller]
+            fn end(mut self) -> Result<Outline, Error> {
+                self.outline.writer.is_derived = self.caller == Some(Location::caller());
                 Ok($finish(self.finish()))
             }
         }

@@ -1,17 +1,21 @@
 //! Tells the variants of an internally tagged enum apart, because each knows other fields.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::complaint::Complaint;
 use super::outline::Outline;
 use super::trials::Budget;
 use super::{Json, Kind, MergeError};
 
 /// A string that no enum has as a tag.
 const NO_TAG: &str = r#""zkcells-trial""#;
+
+/// The most strings that count as tags although the type refuses [`NO_TAG`] in words of its own, as for an address.
+const MAX_UNPROVEN_TAGS: usize = 64;
 
 /// Identifies a member by its key and the type of its object.
 type MemberId = (u64, String);
@@ -25,18 +29,19 @@ impl<'a> Json<'a> {
         &mut self,
         budget: &mut Budget,
     ) -> Result<(), MergeError> {
-        let mut first: HashMap<MemberId, &'a str> = HashMap::new();
-        let mut varying: HashMap<MemberId, &'a str> = HashMap::new();
-        self.each_candidate(&mut |_, id, text| {
-            if *first.entry(id.clone()).or_insert(text) != text {
-                varying.insert(id, text);
-            }
-        });
+        let mut strings: HashMap<MemberId, BTreeSet<&'a str>> = HashMap::new();
+        self.each_candidate(&mut |_, id, text| _ = strings.entry(id).or_default().insert(text));
         let mut is_tag: HashMap<MemberId, bool> = HashMap::new();
-        for (id, text) in varying {
+        for (id, texts) in strings {
+            let Some(text) = texts.first().filter(|_| texts.len() > 1) else { continue };
             let variation = self.with_replaced(text, NO_TAG)?;
             budget.spend(&variation)?;
-            is_tag.insert(id, !writes_no_tag::<T>(&variation));
+            let found = match serde_json::from_str::<T>(&variation) {
+                Ok(value) => !writes_no_tag(&value),
+                Err(_) if texts.len() <= MAX_UNPROVEN_TAGS => true,
+                Err(_) => Complaint::of::<T>(&variation).is_unknown_variant(),
+            };
+            is_tag.insert(id, found);
         }
         self.each_candidate(&mut |tag, id, text| {
             if is_tag.get(&id) == Some(&true) {
@@ -62,11 +67,9 @@ impl<'a> Json<'a> {
     }
 }
 
-/// Whether a `T` reads [`NO_TAG`] in `text`, and writes it again as a `str`.
-fn writes_no_tag<T: Serialize + DeserializeOwned>(text: &str) -> bool {
-    let Ok(value) = serde_json::from_str::<T>(text) else { return false };
-    let json = serde_json::to_vec(&value).unwrap_or_default();
-    let Ok(mut written) = Json::parse(&json) else { return false };
-    written.learn_writers(Outline::of(&value));
+/// Whether `value` writes [`NO_TAG`] as a `str`.
+fn writes_no_tag<T: Serialize>(value: &T) -> bool {
+    let json = serde_json::to_vec(value).unwrap_or_default();
+    let Ok(written) = Json::written(&json, Outline::of(value)) else { return false };
     written.descendants().any(|(_, it)| it.writer.is_str() && it.text == NO_TAG)
 }

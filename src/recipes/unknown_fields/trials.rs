@@ -3,6 +3,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::complaint::Complaint;
 use super::{Json, MergeError, Order};
 
 /// How many bytes one step may decode.
@@ -46,6 +47,7 @@ enum Precision {
 pub(super) struct Trials<'a> {
     document: &'a str,
     rewritten: fn(&str) -> Option<Vec<u8>>,
+    complaint: fn(&str) -> Complaint,
     precision: Precision,
     expected: Option<String>,
     pub(super) budget: Budget,
@@ -56,6 +58,7 @@ impl<'a> Trials<'a> {
         let mut trials = Trials {
             document,
             rewritten: rewritten::<T>,
+            complaint: Complaint::of::<T>,
             precision: Precision::Content,
             expected: None,
             budget: Budget::default(),
@@ -84,9 +87,9 @@ impl<'a> Trials<'a> {
         }
     }
 
-    /// Whether [`Outcome::Same`] shows that the type has written no other member.
-    pub(super) fn sees_members(&self) -> bool {
-        !matches!(self.precision, Precision::Validity)
+    pub(super) fn complaint(&mut self, variation: &str) -> Result<Complaint, MergeError> {
+        self.budget.spend(variation)?;
+        Ok((self.complaint)(variation))
     }
 
     /// Returns a text that is equal for documents that decode to the same value.

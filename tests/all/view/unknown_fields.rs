@@ -152,7 +152,7 @@ async fn an_object_that_the_type_leaves_out_keeps_its_unknown_fields() {
     let own = edited(stored, |api: &mut Api| api.limits.rate = 2).await.unwrap();
     assert_eq!(own, r#"{"n":1,"limits":{"rate":2,"burst":5}}"#);
     let reset = edited(&own, |api: &mut Api| api.limits.rate = 0).await;
-    assert_eq!(reset.unwrap(), r#"{"n":1}"#);
+    assert_eq!(reset.unwrap(), r#"{"n":1,"limits":{"burst":5}}"#);
 }
 
 #[tokio::test]
@@ -842,11 +842,28 @@ async fn a_cleared_field_that_the_type_never_writes_does_not_come_back() {
     assert_eq!(cleared::<Weight>(r#"{"w":7,"x":1}"#).await, [removed(), refused()]);
     assert_eq!(cleared::<Option<Weight>>(r#"{"x":1}"#).await, [removed(), refused()]);
     assert_eq!(cleared::<Option<Route>>(r#"{"to":"::1","x":1}"#).await, [removed(), refused()]);
-    assert_eq!(cleared::<Route>(r#"{"to":"::1","x":1}"#).await, [refused(), refused()]);
-    assert_eq!(cleared::<Vec<Weight>>(r#"[{"x":1}]"#).await, [refused(), refused()]);
+    assert_eq!(cleared::<Route>(r#"{"to":"::1","x":1}"#).await, [removed(), refused()]);
+    assert_eq!(cleared::<Vec<Weight>>(r#"[{"x":1}]"#).await, [removed(), refused()]);
+    type Any = BTreeMap<String, serde_json::Value>;
+    assert_eq!(cleared::<Any>(r#"{"token":"s"}"#).await, [removed(), removed()]);
     let routes = (0..100).map(|key| format!(r#""{key}":"::1""#)).collect::<Vec<_>>().join(",");
     let routes = cleared::<BTreeMap<String, std::net::IpAddr>>(&format!("{{{routes}}}")).await;
-    assert!(routes.iter().all(|it| *it == removed() || *it == refused()), "{routes:?}");
+    assert_eq!(routes, [removed(), removed()]);
+
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(tag = "kind")]
+    enum Tagged {
+        Wrapped(Flagged),
+    }
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Flagged {
+        n: u32,
+        #[serde(default, skip_serializing)]
+        legacy: Route,
+    }
+    let stored = r#"{"kind":"Wrapped","n":1,"legacy":{"to":"::1","x":1}}"#;
+    let result = edited(stored, |Tagged::Wrapped(it): &mut Tagged| it.legacy.to = None).await;
+    assert_eq!(result.unwrap(), r#"{"kind":"Wrapped","n":1}"#);
 }
 
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -872,7 +889,8 @@ async fn an_object_that_is_left_out_without_a_report_is_never_lost() {
     impl Serialize for Own {
         fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
             use serde::ser::SerializeStruct as _;
-            let mut fields = serializer.serialize_struct("Own", 1)?;
+            let mut fields =
+                serializer.serialize_struct("Own", usize::from(!self.table.is_unused()))?;
             if !self.table.is_unused() {
                 fields.serialize_field("table", &self.table)?;
             }
@@ -979,4 +997,124 @@ async fn a_field_stays_although_an_untagged_variant_with_the_same_keys_knows_it(
     let stored = r#"[{"n":1,"to":80,"tags":[]},{"n":2,"to":"a","tags":["t"]}]"#;
     let result = edited(stored, |_: &mut Vec<Flat<Target>>| {}).await;
     assert_eq!(result.unwrap(), r#"[{"n":1,"to":80},{"n":2,"to":"a","tags":["t"]}]"#);
+}
+
+#[tokio::test]
+async fn a_flattened_object_with_only_an_enum_keeps_its_unknown_fields() {
+    #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+    enum Level {
+        #[default]
+        Off,
+        On,
+    }
+    #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+    struct Tls {
+        level: Level,
+    }
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Inner {
+        #[serde(default, skip_serializing_if = "is_off")]
+        tls: Tls,
+    }
+    fn is_off(tls: &Tls) -> bool {
+        tls.level == Level::Off
+    }
+    let stored = r#"{"n":1,"tls":{"level":"Off","x":1}}"#;
+    let result = edited(stored, |it: &mut Flat<Inner>| it.n = 2).await;
+    assert_eq!(result.unwrap(), r#"{"n":2,"tls":{"level":"Off","x":1}}"#);
+}
+
+#[tokio::test]
+async fn the_elements_of_a_list_may_differ_only_in_a_random_default() {
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Task {
+        #[serde(default = "next_id")]
+        id: u64,
+        name: String,
+        #[serde(default)]
+        retries: u32,
+    }
+    let conn = MemoryConn::new();
+    let stored = r#"[{"name":"a","x":1},{"name":"a","retries":0,"x":2}]"#;
+    conn.create("/n", stored, Mode::Persistent).await.unwrap();
+    let node = TypedNode::<Vec<Task>>::new(conn.clone(), "/n");
+    node.update(|old| Ok(old.unwrap().split_off(1))).await.unwrap();
+    let data = conn.get("/n").await.unwrap().data;
+    assert!(data.ends_with(br#","x":2}]"#), "{data:?}");
+}
+
+#[tokio::test]
+async fn many_addresses_from_a_serializer_of_its_own_are_no_variants() {
+    #[derive(Debug, PartialEq, Deserialize)]
+    struct Member {
+        ip: std::net::IpAddr,
+        #[serde(default)]
+        tags: Vec<String>,
+    }
+    impl Serialize for Member {
+        fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+            use serde::ser::SerializeStruct as _;
+            let mut fields = serializer.serialize_struct("Member", 1)?;
+            fields.serialize_field("ip", self.ip.to_string().as_str())?;
+            fields.end()
+        }
+    }
+    let list = |tags: &str| {
+        let members = (1..3000).map(|n| format!(r#"{{"ip":"::{n}"{tags},"x":{n}}}"#));
+        format!("[{}]", members.collect::<Vec<_>>().join(","))
+    };
+    assert!(edited(&list(r#","tags":[]"#), |_: &mut Vec<Member>| {}).await == Ok(list("")));
+}
+
+#[tokio::test]
+async fn a_struct_that_is_reset_to_its_default_is_not_removed() {
+    #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Limits {
+        reads: Weight,
+        writes: Option<Weight>,
+        users: BTreeMap<String, Weight>,
+    }
+    #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Api {
+        #[serde(skip_serializing_if = "is_default")]
+        limits: Limits,
+        #[serde(skip_serializing_if = "is_default")]
+        host: Host,
+    }
+    fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+        *value == T::default()
+    }
+    let limits = r#"{"reads":{"w":1,"x":1},"writes":{"x":2},"users":{"a":{"x":3}},"x":4}"#;
+    let stored = format!(r#"{{"n":1,"limits":{limits}}}"#);
+    let expected = r#"{"n":1,"limits":{"reads":{"x":1},"x":4}}"#;
+    let plain = edited(&stored, |api: &mut Api| *api = Api::default()).await;
+    assert_eq!(plain.unwrap(), r#"{"limits":{"reads":{"x":1},"x":4},"n":1}"#);
+    let reset = |api: &mut Flat<Api>| api.inner = Api::default();
+    assert_eq!(edited(&stored, reset).await.unwrap(), expected);
+    assert_eq!(edited(expected, reset).await.unwrap(), expected);
+
+    // A host needs a name, and the type does not say which one its default has.
+    let stored = r#"{"n":1,"host":{"name":"a","x":1}}"#;
+    assert_eq!(edited(stored, reset).await, Err(ErrorKind::BadData));
+    assert_eq!(
+        edited(r#"{"n":1,"host":{"name":"a"},"x":1}"#, reset).await.unwrap(),
+        r#"{"n":1,"x":1}"#
+    );
+
+    let entries = (0..2000).map(|key| format!(r#""{key}":{{"name":"a","x":1}}"#));
+    let stored = format!(r#"{{"n":1,{}}}"#, entries.collect::<Vec<_>>().join(","));
+    let cleared = edited(&stored, |all: &mut Flat<BTreeMap<String, Host>>| all.inner.clear()).await;
+    assert_eq!(cleared.unwrap(), r#"{"n":1}"#);
+}
+
+#[tokio::test]
+async fn an_element_does_not_get_the_fields_of_an_equal_one_before_it() {
+    let stored = r#"[{"name":"a","x":1},{"name":"b"},{"name":"a","x":2}]"#;
+    let removed = edited(stored, |hosts: &mut Vec<Host>| drop(hosts.remove(0))).await;
+    assert_eq!(removed.unwrap(), r#"[{"name":"b"},{"name":"a","x":2}]"#);
+    let stored = r#"[{"name":"a","x":1},{"name":"a"}]"#;
+    let renamed = edited(stored, |hosts: &mut Vec<Host>| hosts[0] = host("c")).await;
+    assert_eq!(renamed, Err(ErrorKind::BadData));
 }
