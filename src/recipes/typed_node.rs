@@ -79,12 +79,13 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 /// [`update`](Self::update) and [`compare_and_set`](Self::compare_and_set) keep the fields that `T` does not know, at any
 /// depth, so programs of different versions can write one node. Such a field belongs to the key of its object: it stays
 /// when another object replaces that one, and goes when the key is removed or renamed. In an array, it stays with an
-/// unchanged element, wherever that moves.
+/// unchanged element, wherever that moves. Equal elements keep their order, so of several in a row, the last one counts as
+/// removed.
 ///
 /// Keep the stored name when you rename a field: `#[serde(rename = "old")]`. With an `alias`, an older program adds the
 /// old name again, and the newer one then finds the field twice. A field with `skip_serializing` counts as removed,
-/// with all that it holds, and so does an option that is `None`. A struct that `skip_serializing_if` omits stays if it has
-/// unknown fields.
+/// with all that it holds, and so does an option or an enum that `skip_serializing_if` omits. An omitted struct stays if it
+/// has unknown fields.
 ///
 /// The write fails with `BadData`, and changes nothing, if:
 ///
@@ -95,7 +96,8 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 ///   unknown fields.
 /// - `T` omits an object with unknown fields, and neither serde nor a trial with other values shows whether it always
 ///   does, as with `skip_serializing` beside `flatten`.
-/// - The update makes `T` omit a struct with unknown fields, and that struct does not decode without its known ones.
+/// - The update makes `T` omit a struct with unknown fields, and that struct does not decode without its known ones, or
+///   its parent was omitted until then.
 /// - One step of the search for unknown fields would have to decode more than 256 MiB.
 ///
 /// ```

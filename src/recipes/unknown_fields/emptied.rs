@@ -3,6 +3,7 @@
 //! Unlike an option or the entry of a map, such a struct has not been removed. It is written without its known fields.
 
 use std::collections::{BTreeMap, HashMap};
+use std::iter::repeat_n;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -17,6 +18,8 @@ struct Absent<'j> {
     written: &'j str,
     /// Its objects that have unknown fields, or lead to them.
     frame: String,
+    /// It with each of those members twice, if it has no unknown field itself. Only a flattened map accepts that.
+    repeated: Option<String>,
     /// Where the object that lacks it ends in the new value.
     end: usize,
 }
@@ -66,7 +69,11 @@ pub(super) fn with_frames<T: Serialize + DeserializeOwned>(
         if (field.is_reported || !accepts_null) && run(part, &frame)? == Outcome::Same {
             reset.push(field);
         } else if !accepts_null && let Some(absent) = field.absent.first() {
-            return Err(MergeError::NotWritten(absent.key.to_owned()));
+            let repeated =
+                |it: &Absent<'_>| member(it.key, it.repeated.as_deref().unwrap_or("null"));
+            if run(part, &repeated)? == Outcome::Invalid {
+                return Err(MergeError::NotWritten(absent.key.to_owned()));
+            }
         }
     }
     Ok(Some(with_members(new.text, reset.into_iter(), &frame)))
@@ -94,7 +101,8 @@ fn find_absent<'j>(
             let id = id_of(&UnknownField { key: key.clone(), text: written, role: Role::LeftOut });
             let is_reported = new.writer.omission(key, None) == Omission::Conditional;
             let field = fields.entry(id).or_insert(Field { absent: Vec::new(), is_reported });
-            field.absent.push(Absent { key, written, frame, end: range.end - 1 });
+            let repeated = repeated_members(value);
+            field.absent.push(Absent { key, written, frame, repeated, end: range.end - 1 });
         }
     }
 }
@@ -108,6 +116,13 @@ fn frame_of(value: &Json<'_>) -> Option<String> {
     let frames = members.iter().filter_map(|(key, it)| Some(member(key, &frame_of(it)?)));
     let frames: Vec<_> = frames.collect();
     (!frames.is_empty() || !unknown.is_empty()).then(|| format!("{{{}}}", frames.join(",")))
+}
+
+fn repeated_members(value: &Json<'_>) -> Option<String> {
+    let Kind::Object { members, unknown, .. } = &value.kind else { return None };
+    let texts = members.iter().map(|(key, it)| (member(key, it.text), frame_of(it).is_some()));
+    let texts = texts.flat_map(|(text, has_frame)| repeat_n(text, if has_frame { 2 } else { 1 }));
+    unknown.is_empty().then(|| format!("{{{}}}", texts.collect::<Vec<_>>().join(",")))
 }
 
 /// Returns `document` with the `members` of each absent struct of `fields`, at the end of its object.

@@ -7,25 +7,32 @@ use serde::de::DeserializeOwned;
 
 use super::complaint::Complaint;
 use super::origins::{Sequence, each_scalar, origins};
+use super::outline::Omission;
 use super::trials::{Outcome, Trials};
 use super::{FieldId, Json, Kind, MISFIT, MergeError, Order, Role, field_ids};
 
 /// The fields that change what a document decodes to, each with the key of which it is an alias, if serde names that.
 type Clashes = HashMap<FieldId, Option<String>>;
 
+/// Which value of an update this is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Side {
+    Old,
+    /// What differs from the stored JSON may be an edit.
+    New,
+}
+
 impl<'a> Json<'a> {
-    /// Drops the unknown fields that a `T` reads after all. If this `is_old`, the objects among them count as left out.
+    /// Drops the unknown fields that a `T` reads after all, except for the objects that it has left out.
     pub(super) fn drop_known<T: Serialize + DeserializeOwned>(
         &mut self,
-        is_old: bool,
+        side: Side,
     ) -> Result<(), MergeError> {
         let mut trials = Trials::new::<T>(self.text);
         self.learn_tags::<T>(&mut trials.budget)?;
         let mut ids = Vec::new();
-        let mut left_out = HashSet::new();
-        self.retain_unknown(&mut |_, id, field| {
+        self.retain_unknown(&mut |_, id, _| {
             ids.push(id);
-            left_out.extend((field.role != Role::Ignored).then_some(id));
             true
         });
         ids.sort_unstable();
@@ -39,13 +46,10 @@ impl<'a> Json<'a> {
         let mut untested = vec![&ids[..]];
         while let Some(part) = untested.pop().filter(|part| !part.is_empty()) {
             let is_written = |id| ignored.contains(&id) || part.binary_search(&id).is_ok();
-            let misfit = |id, text| if left_out.contains(&id) { text } else { MISFIT };
             let with_fields = self.write(&|id, text| is_written(id).then_some(text));
             let fits = is_same(&with_fields)?;
             // A field that accepts any JSON still refuses to appear twice.
-            if fits
-                && is_same(&self.write_twice(&|id, text| is_written(id).then(|| misfit(id, text))))?
-            {
+            if fits && is_same(&self.write_twice(&|id, _| is_written(id).then_some(MISFIT)))? {
                 ignored.extend(part);
             } else if let [id] = *part {
                 if fits {
@@ -61,23 +65,40 @@ impl<'a> Json<'a> {
             }
         }
         let not_renamed = ignored.iter().chain(own_fields.keys()).copied().collect();
-        if self.follow_renames(&not_renamed, &clashing)? {
-            return self.drop_known::<T>(is_old);
+        if self.follow_renames(&not_renamed, &clashing, side)? {
+            return self.drop_known::<T>(side);
         }
         let mut objects = BTreeMap::new();
+        let mut changed = BTreeMap::new();
         self.retain_unknown(&mut |writer, id, field| {
-            let is_read = !ignored.contains(&id) && !clashing.contains_key(&id);
-            if is_old && is_read && field.text.starts_with(['{', '[']) {
-                let name = own_fields.get(&id).map(String::as_str);
-                objects.insert((id, field.text), writer.omission(&field.key, name));
+            let is_ignored = ignored.contains(&id);
+            // An object that was left out goes if the new value is of a variant without it.
+            if field.role != Role::Ignored {
+                return !is_ignored && !clashing.contains_key(&id);
+            }
+            let omission = writer.omission(&field.key, own_fields.get(&id).map(String::as_str));
+            if clashing.contains_key(&id) {
+                let is_skipped = writer.is_required_struct && omission != Omission::Permanent;
+                if side == Side::New && is_skipped && field.text.starts_with('{') {
+                    changed.insert(id, field.key.clone());
+                }
+            } else if !is_ignored && field.text.starts_with(['{', '[']) {
+                objects.insert((id, field.text), omission);
             }
             true
         });
+        // The old value has not shown which fields of such a struct are unknown, because it has left out its parent.
+        for (id, key) in changed {
+            let null = self.write(&|other, _| (other == id).then_some("null"));
+            let array = self.write(&|other, _| (other == id).then_some("[]"));
+            if trials.run(&null)? == Outcome::Invalid && !trials.complaint(&array)?.expects_map() {
+                return Err(MergeError::NotWritten(key));
+            }
+        }
         let roles = self.left_out(objects, &mut trials)?;
         self.retain_unknown(&mut |_, id, field| {
-            let role = roles.get(&(id, field.text));
-            field.role = role.copied().unwrap_or(field.role);
-            ignored.contains(&id) || role.is_some()
+            field.role = roles.get(&(id, field.text)).copied().unwrap_or(field.role);
+            ignored.contains(&id) || field.role != Role::Ignored
         });
         Ok(())
     }
@@ -91,20 +112,21 @@ impl<'a> Json<'a> {
         &mut self,
         ignored: &HashSet<FieldId>,
         clashing: &Clashes,
+        side: Side,
     ) -> Result<bool, MergeError> {
         let mut has_rename = false;
         let (members, unknown, added) = match &mut self.kind {
             Kind::Scalar => return Ok(false),
             Kind::Array(elements) => {
                 for element in elements {
-                    has_rename |= element.follow_renames(ignored, clashing)?;
+                    has_rename |= element.follow_renames(ignored, clashing, side)?;
                 }
                 return Ok(has_rename);
             }
             Kind::Object { members, unknown, added } => (members, unknown, added),
         };
         for (_, value) in members.iter_mut() {
-            has_rename |= value.follow_renames(ignored, clashing)?;
+            has_rename |= value.follow_renames(ignored, clashing, side)?;
         }
         let id_of = field_ids(&self.writer, members);
         let mut added_by_key: BTreeMap<String, Vec<usize>> = BTreeMap::new();
@@ -128,7 +150,8 @@ impl<'a> Json<'a> {
                     members[index].1.learn_unknown(value);
                     has_rename = true;
                 }
-                None => unnamed.push((field, value)),
+                None if side == Side::Old => unnamed.push((field, value)),
+                None => unknown.push(field),
             }
         }
         let added: Vec<usize> = added_by_key.into_values().flatten().collect();

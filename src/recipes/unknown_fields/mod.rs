@@ -37,6 +37,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 use zkcells_text::json::Members;
 
+use self::known::Side;
 use self::moves::Moves;
 use self::origins::{Scalars, Sequence};
 use self::outline::{Outline, Writer};
@@ -132,7 +133,7 @@ fn merge<T: Serialize + DeserializeOwned>(
         old.learn_sequences(&Json::parse(&repeated)?, MAX_ARRAY_LEVELS);
     }
     old.learn_unknown(stored);
-    old.drop_known::<T>(true)?;
+    old.drop_known::<T>(Side::Old)?;
     if !old.has_unknown() {
         return Ok(new.to_vec());
     }
@@ -148,7 +149,7 @@ fn merge<T: Serialize + DeserializeOwned>(
     let mut moves = Moves::default();
     moves.transfer(old, &mut new);
     moves.finish()?;
-    new.drop_known::<T>(false)?;
+    new.drop_known::<T>(Side::New)?;
     if !new.has_true_origins::<T>(new.text)? {
         let elements = new.with_inferred_origin();
         return Err(MergeError::replaced(elements.into_iter().map(|(element, _)| element)));
@@ -189,7 +190,7 @@ struct UnknownField<'a> {
 }
 
 /// Why a type has not written a stored field.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Role {
     Ignored,
     /// It is an object with unknown fields that the type reads, but has left out because of its value.
@@ -327,7 +328,7 @@ impl<'a> Json<'a> {
         self.write_copies(choose, 1)
     }
 
-    /// Returns that text with each selected field twice, unless it is left out. A struct refuses that for its own fields.
+    /// Returns that text with each selected field twice. A struct refuses that for its own fields.
     fn write_twice(&self, choose: Choice<'_, 'a>) -> String {
         self.write_copies(choose, 2)
     }
@@ -344,10 +345,8 @@ impl<'a> Json<'a> {
                 let known = members.iter().map(|(key, value)| member(key, &write(value)));
                 let kept = unknown
                     .iter()
-                    .filter_map(|it| Some((it, member(&it.key, choose(id_of(it), it.text)?))))
-                    .flat_map(|(it, text)| {
-                        repeat_n(text, if it.role == Role::Ignored { copies } else { 1 })
-                    });
+                    .filter_map(|it| Some(member(&it.key, choose(id_of(it), it.text)?)))
+                    .flat_map(|text| repeat_n(text, copies));
                 format!("{{{}}}", known.chain(kept).collect::<Vec<_>>().join(","))
             }
         }
@@ -440,10 +439,12 @@ fn field_ids(
     let mut of_shape = of_type.clone();
     // An alias clashes only where its field is written, and only the members show a flattened untagged enum.
     members.iter().for_each(|(key, value)| (key, value.writer.name).hash(&mut of_shape));
+    let skipped = writer.skipped.clone();
     move |field| {
-        // Options that a type leaves out give its objects many shapes, which would each need a test.
-        let mut id = if field.text == "null" { of_type.clone() } else { of_shape.clone() };
-        field.key.hash(&mut id);
+        // Fields that a type leaves out give its objects many shapes, which would each need a test.
+        let is_of_type = field.text == "null" || skipped.contains(&&*field.key);
+        let mut id = if is_of_type { of_type.clone() } else { of_shape.clone() };
+        (&field.key, field.role).hash(&mut id);
         id.finish()
     }
 }

@@ -23,10 +23,10 @@ pub(super) struct Writer {
     pub(super) name: &'static str,
     /// Whether it is a struct. Serde writes a struct with `flatten` as a map.
     pub(super) is_struct: bool,
-    /// Whether it is a struct, with or without `flatten`, and neither the content of an option nor a variant.
+    /// Whether it is a struct, with or without `flatten`, and neither the content of an option nor tagged.
     pub(super) is_required_struct: bool,
     /// The fields that it has reported as skipped, as a derived struct does for `skip_serializing_if`.
-    skipped: Vec<&'static str>,
+    pub(super) skipped: Vec<&'static str>,
     /// Whether it is a struct with a derived serializer. Others need not report what they skip.
     is_derived: bool,
 }
@@ -51,6 +51,11 @@ impl Writer {
         } else {
             Omission::Unreported
         }
+    }
+
+    /// Whether it has a type that a derived serializer uses only for the tag of an enum.
+    fn may_be_tag(&self) -> bool {
+        self.is_str() || self.name.ends_with("::AdjacentlyTaggedEnumVariant")
     }
 
     pub(super) fn is_str(&self) -> bool {
@@ -212,7 +217,6 @@ impl Serializer for Recorder {
     #[track_caller]
     fn serialize_struct(mut self, name: &'static str, _: usize) -> Result<Self, Error> {
         self.outline.writer.is_struct = true;
-        self.outline.writer.is_required_struct = true;
         self.caller = Some(Location::caller());
         Ok(self.with(name))
     }
@@ -287,7 +291,10 @@ macro_rules! structs {
 
             #[track_caller]
             fn end(mut self) -> Result<Outline, Error> {
-                self.outline.writer.is_derived = self.caller == Some(Location::caller());
+                let Outline { writer, children } = &mut self.outline;
+                writer.is_derived = self.caller == Some(Location::caller());
+                let has_tag = children.first().is_some_and(|first| first.writer.may_be_tag());
+                writer.is_required_struct = !(writer.is_derived && has_tag);
                 Ok($finish(self.finish()))
             }
         }

@@ -4,6 +4,7 @@ mod background;
 mod consistency;
 mod hidden_changes;
 mod staleness;
+mod two_releases;
 mod typed_nodes;
 mod unknown_fields;
 mod unwritten_nodes;

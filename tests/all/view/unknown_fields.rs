@@ -1118,3 +1118,82 @@ async fn an_element_does_not_get_the_fields_of_an_equal_one_before_it() {
     let renamed = edited(stored, |hosts: &mut Vec<Host>| hosts[0] = host("c")).await;
     assert_eq!(renamed, Err(ErrorKind::BadData));
 }
+
+fn is_unset<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Omitted<T: Default + PartialEq> {
+    #[serde(default, skip_serializing_if = "is_unset")]
+    part: T,
+}
+
+#[tokio::test]
+async fn a_variant_or_an_entry_that_is_left_out_is_removed() {
+    #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+    #[serde(tag = "t")]
+    enum Internal {
+        #[default]
+        Off,
+        On(Host),
+    }
+    #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+    #[serde(tag = "t", content = "c")]
+    enum Adjacent {
+        #[default]
+        Off,
+        On(Host),
+    }
+    async fn reset<T>(part: &str) -> Result<String, ErrorKind>
+    where
+        T: Serialize + DeserializeOwned + PartialEq + Debug + Default,
+    {
+        edited(&format!(r#"{{"part":{part}}}"#), |it: &mut Omitted<T>| it.part = T::default()).await
+    }
+    assert_eq!(reset::<Internal>(r#"{"t":"On","name":"a","x":1}"#).await.unwrap(), "{}");
+    assert_eq!(reset::<Adjacent>(r#"{"t":"On","c":{"name":"a","x":1}}"#).await.unwrap(), "{}");
+    let entries = r#"{"n":0,"a":{"name":"a","x":1}}"#;
+    assert_eq!(reset::<Flat<BTreeMap<String, Host>>>(entries).await.unwrap(), "{}");
+}
+
+#[tokio::test]
+async fn a_left_out_struct_goes_with_its_variant() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(tag = "t")]
+    enum State {
+        A(Omitted<Weight>),
+        B,
+    }
+    let result = edited(r#"{"t":"A","part":{"x":1},"y":1}"#, |it: &mut State| *it = State::B).await;
+    assert_eq!(result.unwrap(), r#"{"t":"B","y":1}"#);
+}
+
+#[tokio::test]
+async fn the_edits_in_a_struct_that_reappears_move_and_lose_no_field() {
+    #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Tls {
+        on: bool,
+        #[serde(skip_serializing_if = "is_unset")]
+        a: Option<Weight>,
+        #[serde(skip_serializing_if = "is_unset")]
+        b: Option<Weight>,
+        #[serde(skip_serializing_if = "is_unset")]
+        c: Weight,
+    }
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Outer {
+        #[serde(default, skip_serializing_if = "is_off")]
+        tls: Tls,
+    }
+    fn is_off(tls: &Tls) -> bool {
+        !tls.on
+    }
+    let edit =
+        |it: &mut Outer| it.tls = Tls { on: true, b: Some(Weight { w: 9 }), ..Tls::default() };
+    let replaced = edited(r#"{"tls":{"on":false,"a":{"w":3,"x":5}}}"#, edit).await;
+    assert_eq!(replaced.unwrap(), r#"{"tls":{"on":true,"b":{"w":9}}}"#);
+    let reset = edited(r#"{"tls":{"on":false,"c":{"w":3,"x":5}}}"#, edit).await;
+    assert_eq!(reset, Err(ErrorKind::BadData));
+}
