@@ -96,8 +96,9 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 ///   unknown fields.
 /// - `T` omits an object with unknown fields, and neither serde nor a trial with other values shows whether it always
 ///   does, as with `skip_serializing` beside `flatten`.
-/// - The update makes `T` omit a struct with unknown fields, and that struct does not decode without its known ones, or
-///   its parent was omitted until then.
+/// - The update makes `T` omit an object with unknown fields, and the object does not decode without its known ones: a
+///   struct without defaults, or a variant or a nested map that uses `flatten`.
+/// - The update makes `T` omit a struct or an enum whose parent has unknown fields, and was omitted until then.
 /// - One step of the search for unknown fields would have to decode more than 256 MiB.
 ///
 /// ```

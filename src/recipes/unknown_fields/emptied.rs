@@ -18,7 +18,7 @@ struct Absent<'j> {
     written: &'j str,
     /// Its objects that have unknown fields, or lead to them.
     frame: String,
-    /// It with each of those members twice, if it has no unknown field itself. Only a flattened map accepts that.
+    /// Its text from [`repeated_members`].
     repeated: Option<String>,
     /// Where the object that lacks it ends in the new value.
     end: usize,
@@ -118,6 +118,8 @@ fn frame_of(value: &Json<'_>) -> Option<String> {
     (!frames.is_empty() || !unknown.is_empty()).then(|| format!("{{{}}}", frames.join(",")))
 }
 
+/// Returns `value` with each member of its frame twice, if it has no unknown field itself. That decodes only if they are
+/// the entries of a flattened map, which the update has removed.
 fn repeated_members(value: &Json<'_>) -> Option<String> {
     let Kind::Object { members, unknown, .. } = &value.kind else { return None };
     let texts = members.iter().map(|(key, it)| (member(key, it.text), frame_of(it).is_some()));

@@ -12,7 +12,8 @@
 //!
 //! An object that the type reads but leaves out, as with `skip_serializing_if`, can have unknown fields, too. If it
 //! has any, it is kept whole, and gives them to the new value if that has the object. An object that the type
-//! never writes counts as removed. Where the two cannot be told apart, nothing is written.
+//! never writes counts as removed. Where the two cannot be told apart, nothing is written. A struct that the update
+//! makes the type leave out is written with its unknown fields alone.
 //!
 //! Unknown values are copied as text, which keeps their numbers exact.
 

@@ -23,7 +23,7 @@ pub(super) struct Writer {
     pub(super) name: &'static str,
     /// Whether it is a struct. Serde writes a struct with `flatten` as a map.
     pub(super) is_struct: bool,
-    /// Whether it is a struct, with or without `flatten`, and neither the content of an option nor tagged.
+    /// Whether it looks like a struct, with or without `flatten`, and not like an option or a tagged variant.
     pub(super) is_required_struct: bool,
     /// The fields that it has reported as skipped, as a derived struct does for `skip_serializing_if`.
     pub(super) skipped: Vec<&'static str>,
@@ -51,11 +51,6 @@ impl Writer {
         } else {
             Omission::Unreported
         }
-    }
-
-    /// Whether it has a type that a derived serializer uses only for the tag of an enum.
-    fn may_be_tag(&self) -> bool {
-        self.is_str() || self.name.ends_with("::AdjacentlyTaggedEnumVariant")
     }
 
     pub(super) fn is_str(&self) -> bool {
@@ -89,18 +84,21 @@ impl Outline {
 }
 
 /// The serializer of one value.
+#[derive(Default)]
 struct Recorder {
     id: DefaultHasher,
     /// The code that has last written to a struct. All calls of a derived serializer have the place of the `derive`.
     caller: Option<&'static Location<'static>>,
+    /// The name of a struct, which is also its tag if it has one.
+    name: &'static str,
+    /// Whether a struct has begun with the tag of an enum.
+    is_variant: bool,
     outline: Outline,
 }
 
 impl Recorder {
     fn new(name: &'static str) -> Self {
-        let recorder =
-            Recorder { id: DefaultHasher::new(), caller: None, outline: Outline::default() };
-        recorder.with(name)
+        Recorder::default().with(name)
     }
 
     fn with(mut self, part_of_id: impl Hash) -> Self {
@@ -113,6 +111,15 @@ impl Recorder {
         child.writer.name = type_name::<T>();
         self.outline.children.push(child);
         Ok(())
+    }
+
+    /// Whether `value`, the first field of a derived struct, is the tag of an enum. `caller` has written it.
+    fn is_variant_tag<T: Serialize + ?Sized>(&self, value: &T, caller: &Location<'_>) -> bool {
+        if type_name::<T>() != type_name::<str>() {
+            return type_name::<T>().ends_with("::AdjacentlyTaggedEnumVariant");
+        }
+        // Serde itself adds the tag to the content of a newtype variant, which may have the name of that variant.
+        self.caller != Some(caller) || serde_json::to_value(value).is_ok_and(|tag| tag != self.name)
     }
 
     fn finish(mut self) -> Outline {
@@ -217,6 +224,7 @@ impl Serializer for Recorder {
     #[track_caller]
     fn serialize_struct(mut self, name: &'static str, _: usize) -> Result<Self, Error> {
         self.outline.writer.is_struct = true;
+        self.name = name;
         self.caller = Some(Location::caller());
         Ok(self.with(name))
     }
@@ -279,22 +287,26 @@ macro_rules! structs {
                 value: &T,
             ) -> Result<(), Error> {
                 key.hash(&mut self.id);
+                if self.outline.children.is_empty() {
+                    self.is_variant = self.is_variant_tag(value, Location::caller());
+                }
                 self.caller = Some(Location::caller());
                 self.add(value)
             }
 
+            #[track_caller]
             fn skip_field(&mut self, key: &'static str) -> Result<(), Error> {
                 key.hash(&mut self.id);
+                self.caller = Some(Location::caller());
                 self.outline.writer.skipped.push(key);
                 Ok(())
             }
 
             #[track_caller]
             fn end(mut self) -> Result<Outline, Error> {
-                let Outline { writer, children } = &mut self.outline;
+                let writer = &mut self.outline.writer;
                 writer.is_derived = self.caller == Some(Location::caller());
-                let has_tag = children.first().is_some_and(|first| first.writer.may_be_tag());
-                writer.is_required_struct = !(writer.is_derived && has_tag);
+                writer.is_required_struct = !(writer.is_derived && self.is_variant);
                 Ok($finish(self.finish()))
             }
         }

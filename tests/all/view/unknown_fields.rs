@@ -1137,6 +1137,12 @@ async fn a_variant_or_an_entry_that_is_left_out_is_removed() {
         #[default]
         Off,
         On(Host),
+        Auto(Omitted<Weight>),
+    }
+    #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+    #[serde(default, tag = "t")]
+    struct Named {
+        w: u32,
     }
     #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
     #[serde(tag = "t", content = "c")]
@@ -1153,6 +1159,9 @@ async fn a_variant_or_an_entry_that_is_left_out_is_removed() {
     }
     assert_eq!(reset::<Internal>(r#"{"t":"On","name":"a","x":1}"#).await.unwrap(), "{}");
     assert_eq!(reset::<Adjacent>(r#"{"t":"On","c":{"name":"a","x":1}}"#).await.unwrap(), "{}");
+    assert_eq!(reset::<Internal>(r#"{"t":"Auto","x":1}"#).await.unwrap(), "{}");
+    let no_variant = reset::<Named>(r#"{"t":"Named","w":1,"x":1}"#).await;
+    assert_eq!(no_variant.unwrap(), r#"{"part":{"x":1}}"#);
     let entries = r#"{"n":0,"a":{"name":"a","x":1}}"#;
     assert_eq!(reset::<Flat<BTreeMap<String, Host>>>(entries).await.unwrap(), "{}");
 }
