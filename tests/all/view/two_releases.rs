@@ -18,15 +18,15 @@ macro_rules! release {
 
             #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
             #[serde(default)]
-            pub struct Limit {
+            pub(super) struct Limit {
                 #[serde(skip_serializing_if = "is_default")]
                 rate: u32,
-                $(#[serde(skip_serializing_if = "is_default")] pub $added: u32,)?
+                $(#[serde(skip_serializing_if = "is_default")] pub(super) $added: u32,)?
             }
 
             #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
             #[serde(default)]
-            pub struct Group {
+            pub(super) struct Group {
                 #[serde(skip_serializing_if = "is_default")]
                 size: u32,
                 #[serde(skip_serializing_if = "is_default")]
@@ -42,14 +42,14 @@ macro_rules! release {
 
             #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
             #[serde(default)]
-            pub struct Shared {
+            pub(super) struct Shared {
                 #[serde(skip_serializing_if = "is_default")]
                 spare: Group,
             }
 
             #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
             #[serde(default)]
-            pub struct Config {
+            pub(super) struct Config {
                 #[serde(skip_serializing_if = "is_default")]
                 main: Group,
                 #[serde(flatten)]
@@ -61,7 +61,7 @@ macro_rules! release {
                     if rng.bool() { &mut self.main } else { &mut self.shared.spare }
                 }
 
-                pub fn limit(&mut self, rng: &mut fastrand::Rng) -> &mut Limit {
+                pub(super) fn limit(&mut self, rng: &mut fastrand::Rng) -> &mut Limit {
                     let group = self.group(rng);
                     match rng.u8(..4) {
                         0 => &mut group.reads,
@@ -72,7 +72,7 @@ macro_rules! release {
                 }
 
                 /// `step` is unique, so that the elements of a list differ.
-                pub fn edit(&mut self, step: u32, mut rng: fastrand::Rng) {
+                pub(super) fn edit(&mut self, step: u32, mut rng: fastrand::Rng) {
                     let (kind, value) = (rng.u8(..9), rng.u32(..2));
                     let group = match kind {
                         0..=2 => return self.limit(&mut rng).rate = value,
