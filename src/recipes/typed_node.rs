@@ -84,8 +84,7 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 ///
 /// Keep the stored name when you rename a field: `#[serde(rename = "old")]`. With an `alias`, an older program adds the
 /// old name again, and the newer one then finds the field twice. A field with `skip_serializing` counts as removed,
-/// with all that it holds, and so does an option or an enum that `skip_serializing_if` omits. An omitted struct stays if it
-/// has unknown fields.
+/// with all that it holds. A struct that `skip_serializing_if` omits stays if it has unknown fields.
 ///
 /// The write fails with `BadData`, and changes nothing, if:
 ///
@@ -96,8 +95,9 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 ///   unknown fields.
 /// - `T` omits an object with unknown fields, and neither serde nor a trial with other values shows whether it always
 ///   does, as with `skip_serializing` beside `flatten`.
-/// - The update makes `T` omit an object with unknown fields, and the object does not decode without its known ones: a
-///   struct without defaults, or a variant or a nested map that uses `flatten`.
+/// - The update makes `T` omit a value with unknown fields, and the result can neither hold them nor show that they were
+///   removed. That needs a struct that decodes to its default without its known fields, or a default that is `None`,
+///   empty or another variant without fields.
 /// - The update makes `T` omit a struct or an enum whose parent has unknown fields, and was omitted until then.
 /// - One step of the search for unknown fields would have to decode more than 256 MiB.
 ///

@@ -1,30 +1,31 @@
 //! Keeps a place for the unknown fields of a struct that an update has reset, so that its type leaves it out.
 //!
 //! Unlike an option or the entry of a map, such a struct has not been removed. It is written without its known fields.
+//! Any other value that the type now leaves out counts as removed if the type would do the same with an empty one.
 
 use std::collections::{BTreeMap, HashMap};
 use std::iter::repeat_n;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use super::outline::Omission;
+use super::tags::NO_TAG;
 use super::trials::{Outcome, Trials};
 use super::{FieldId, Json, Kind, MergeError, Role, UnknownField, field_ids, member};
 
-/// A struct with unknown fields that the old value has written, and the new one has not.
+/// A value with unknown fields that the old value has written, and the new one has not.
 struct Absent<'j> {
     key: &'j str,
-    written: &'j str,
-    /// Its objects that have unknown fields, or lead to them.
-    frame: String,
-    /// Its text from [`repeated_members`].
-    repeated: Option<String>,
+    value: &'j Json<'j>,
+    /// Its structs that have unknown fields, or lead to them.
+    frame: Option<String>,
     /// Where the object that lacks it ends in the new value.
     end: usize,
 }
 
-/// The absent structs of one field, which the type treats alike.
+/// The absent values of one field, which the type treats alike.
 struct Field<'j> {
     absent: Vec<Absent<'j>>,
     is_reported: bool,
@@ -41,47 +42,134 @@ pub(super) fn with_frames<T: Serialize + DeserializeOwned>(
         return Ok(None);
     }
     let mut trials = Trials::new::<T>(new.text);
-    let mut run = |fields: &[Field<'_>], members: &dyn Fn(&Absent<'_>) -> String| {
-        trials.run(&with_members(new.text, fields.iter(), members))
-    };
     let (reported, unreported): (Vec<_>, Vec<_>) =
         fields.into_values().partition(|field| field.is_reported);
-    let mut own: Vec<_> = reported.chunks(1).collect();
-    // A struct refuses its own field twice, unlike a map. A bisection saves a trial for each entry of a map.
-    let once = |it: &Absent<'_>| member(it.key, it.written);
-    let mut untested = vec![&unreported[..]];
+    let mut reset = Vec::new();
+    for field in reported.iter().chain(of_structs(&unreported, new.text, &mut trials)?) {
+        if field.is_reset(new.text, &mut trials)? {
+            reset.push(field);
+        }
+    }
+    Ok(Some(with_members(new.text, reset, &|it| it.frame.as_ref().map(|text| it.member(text)))))
+}
+
+/// Returns those of `fields` that a struct in `document` still reads. It refuses its own field twice, unlike a map.
+fn of_structs<'f, 'j>(
+    fields: &'f [Field<'j>],
+    document: &str,
+    trials: &mut Trials<'_>,
+) -> Result<Vec<&'f Field<'j>>, MergeError> {
+    let once = |it: &Absent<'_>| Some(it.member(it.value.text));
+    let twice = |it: &Absent<'_>| once(it).map(|text| format!("{text},{text}"));
+    let mut found = Vec::new();
+    // A bisection saves a trial for each entry of a map.
+    let mut untested = vec![fields];
     while let Some(part) = untested.pop().filter(|part| !part.is_empty()) {
-        if run(part, &|it| format!("{0},{0}", once(it)))? != Outcome::Invalid {
+        if trials.run(&with_members(document, part, &twice))? != Outcome::Invalid {
             continue;
         }
         if part.len() > 1 {
             untested.extend(<[_; 2]>::from(part.split_at(part.len() / 2)));
-        } else if run(part, &once)? != Outcome::Invalid {
-            own.push(part);
+        } else if trials.run(&with_members(document, part, &once))? != Outcome::Invalid {
+            found.extend(part);
         }
     }
-    let frame = |it: &Absent<'_>| member(it.key, &it.frame);
-    let mut reset = Vec::new();
-    for part in own {
-        let [field] = part else { continue };
+    Ok(found)
+}
+
+impl Absent<'_> {
+    fn member(&self, value: &str) -> String {
+        member(self.key, value)
+    }
+}
+
+impl Field<'_> {
+    /// Whether its frames belong into `document`. Fails if an unknown field has neither a place nor been removed.
+    fn is_reset(&self, document: &str, trials: &mut Trials<'_>) -> Result<bool, MergeError> {
+        let Some(first) = self.absent.first() else { return Ok(false) };
+        let refusal = || MergeError::NotWritten(first.key.to_owned());
+        let with_first = |text: &str| {
+            with_members(document, [self], &|it| (it.end == first.end).then(|| it.member(text)))
+        };
+        let repeated =
+            with_members(document, [self], &|it| Some(it.member(&repeated_members(it.value)?)));
+        if self.absent.iter().all(|it| repeated_members(it.value).is_some())
+            && trials.run(&repeated)? != Outcome::Invalid
+        {
+            return Ok(false);
+        }
         // A serializer of its own can hide that a field is an option.
-        let accepts_null = run(part, &|it| member(it.key, "null"))? != Outcome::Invalid;
-        if (field.is_reported || !accepts_null) && run(part, &frame)? == Outcome::Same {
-            reset.push(field);
-        } else if !accepts_null && let Some(absent) = field.absent.first() {
-            let repeated =
-                |it: &Absent<'_>| member(it.key, it.repeated.as_deref().unwrap_or("null"));
-            if run(part, &repeated)? == Outcome::Invalid {
-                return Err(MergeError::NotWritten(absent.key.to_owned()));
+        let is_option = trials.run(&with_first("null"))? == Outcome::Same;
+        if is_option && !self.is_reported {
+            return Ok(false);
+        }
+        let framed = with_members(document, [self], &|it| Some(it.member(it.frame.as_ref()?)));
+        if trials.run(&framed)? != Outcome::Same {
+            return if is_option { Ok(false) } else { Err(refusal()) };
+        }
+        let mut others = BTreeMap::new();
+        self.absent.iter().for_each(|it| find_others(it.value, &mut Vec::new(), &mut others));
+        for (keys, value) in others {
+            let nest = |text: String, key: &&str| format!("{{{}}}", member(key, &text));
+            if !is_removed(value, trials, &|text| {
+                with_first(&keys.iter().rfold(text.into(), nest))
+            })? {
+                return Err(refusal());
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// Whether the type leaves out an empty value, or another variant, in the place of `value`.
+fn is_removed(
+    value: &Json<'_>,
+    trials: &mut Trials<'_>,
+    variation: &dyn Fn(&str) -> String,
+) -> Result<bool, MergeError> {
+    let empty = if matches!(value.kind, Kind::Array(_)) { "[]" } else { "{}" };
+    if trials.run(&variation("null"))? == Outcome::Same
+        || trials.run(&variation(empty))? == Outcome::Same
+    {
+        return Ok(true);
+    }
+    let Kind::Object { members, .. } = &value.kind else { return Ok(false) };
+    let Some((key, tag)) = members.first() else { return Ok(false) };
+    let external = |name: &str| name.to_owned();
+    let internal = |name: &str| format!("{{{}}}", member(key, name));
+    for variant in [&external as &dyn Fn(&str) -> String, &internal] {
+        let complaint = trials.complaint(&variation(&variant(NO_TAG)))?;
+        for name in complaint.other_variants().map(|name| Value::from(name).to_string()) {
+            if name != tag.text && trials.run(&variation(&variant(&name)))? == Outcome::Same {
+                return Ok(true);
             }
         }
     }
-    Ok(Some(with_members(new.text, reset.into_iter(), &frame)))
+    Ok(false)
 }
 
-/// Adds the structs that `old` has and `new` lacks. An element of an array that lacks one counts as edited.
+/// Adds the outermost values in `value` that have unknown fields and are no structs, by the keys that lead to them.
+fn find_others<'j>(
+    value: &'j Json<'j>,
+    keys: &mut Vec<&'j str>,
+    others: &mut BTreeMap<Vec<&'j str>, &'j Json<'j>>,
+) {
+    match &value.kind {
+        Kind::Object { members, .. } if value.writer.is_required_struct => {
+            for (key, member) in members {
+                keys.push(key);
+                find_others(member, keys, others);
+                keys.pop();
+            }
+        }
+        _ if value.has_unknown() => _ = others.insert(keys.clone(), value),
+        _ => {}
+    }
+}
+
+/// Adds the values with unknown fields that `old` has and `new` lacks. An element of an array that lacks one counts as edited.
 fn find_absent<'j>(
-    old: &'j Json<'_>,
+    old: &'j Json<'j>,
     new: &Json<'_>,
     document: &str,
     fields: &mut BTreeMap<FieldId, Field<'j>>,
@@ -96,13 +184,13 @@ fn find_absent<'j>(
     for (key, value) in old_members {
         if let Some(new_value) = members.get(key) {
             find_absent(value, new_value, document, fields);
-        } else if let Some(frame) = frame_of(value) {
-            let written = value.text;
-            let id = id_of(&UnknownField { key: key.clone(), text: written, role: Role::LeftOut });
+        } else if value.has_unknown() {
+            let id =
+                id_of(&UnknownField { key: key.clone(), text: value.text, role: Role::LeftOut });
             let is_reported = new.writer.omission(key, None) == Omission::Conditional;
             let field = fields.entry(id).or_insert(Field { absent: Vec::new(), is_reported });
-            let repeated = repeated_members(value);
-            field.absent.push(Absent { key, written, frame, repeated, end: range.end - 1 });
+            let frame = frame_of(value);
+            field.absent.push(Absent { key, value, frame, end: range.end - 1 });
         }
     }
 }
@@ -118,31 +206,34 @@ fn frame_of(value: &Json<'_>) -> Option<String> {
     (!frames.is_empty() || !unknown.is_empty()).then(|| format!("{{{}}}", frames.join(",")))
 }
 
-/// Returns `value` with each member of its frame twice, if it has no unknown field itself. That decodes only if they are
-/// the entries of a flattened map, which the update has removed.
+/// Returns a struct with `flatten` that has no unknown field itself, with each member twice that has one. That decodes
+/// only if those are the entries of a flattened map, which the update has removed.
 fn repeated_members(value: &Json<'_>) -> Option<String> {
     let Kind::Object { members, unknown, .. } = &value.kind else { return None };
-    let texts = members.iter().map(|(key, it)| (member(key, it.text), frame_of(it).is_some()));
-    let texts = texts.flat_map(|(text, has_frame)| repeat_n(text, if has_frame { 2 } else { 1 }));
-    unknown.is_empty().then(|| format!("{{{}}}", texts.collect::<Vec<_>>().join(",")))
+    if value.writer.is_struct || !value.writer.is_required_struct || !unknown.is_empty() {
+        return None;
+    }
+    let copies = |it: &Json<'_>| if it.has_unknown() { 2 } else { 1 };
+    let texts = members.iter().flat_map(|(key, it)| repeat_n(member(key, it.text), copies(it)));
+    Some(format!("{{{}}}", texts.collect::<Vec<_>>().join(",")))
 }
 
-/// Returns `document` with the `members` of each absent struct of `fields`, at the end of its object.
+/// Returns `document` with the `members` of each absent value of `fields`, at the end of its object.
 fn with_members<'f>(
     document: &str,
-    fields: impl Iterator<Item = &'f Field<'f>>,
-    members: &dyn Fn(&Absent<'_>) -> String,
+    fields: impl IntoIterator<Item = &'f Field<'f>>,
+    members: &dyn Fn(&Absent<'_>) -> Option<String>,
 ) -> String {
-    let mut absent: Vec<_> = fields.flat_map(|field| &field.absent).collect();
+    let mut absent: Vec<_> = fields.into_iter().flat_map(|field| &field.absent).collect();
     absent.sort_by_key(|it| (it.end, it.key));
     let mut text = String::new();
     let mut copied = 0;
-    for it in absent {
+    for (it, members) in absent.into_iter().filter_map(|it| Some((it, members(it)?))) {
         text += &document[copied..it.end];
         if !text.trim_end().ends_with('{') {
             text.push(',');
         }
-        text += &members(it);
+        text += &members;
         copied = it.end;
     }
     text + &document[copied..]

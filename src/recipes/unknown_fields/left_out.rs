@@ -14,6 +14,8 @@ use super::{FieldId, Json, Kind, MISFIT, MergeError, Role};
 
 /// How many members of one field are tested. Each test decodes the whole document.
 const MAX_TESTED_MEMBERS: usize = 64;
+/// The only kind of JSON that a `serde_json::Value` refuses, unlike a type that ignores it.
+const NO_VALUE: &str = r#"{"$serde_json::private::RawValue":0}"#;
 /// What an empty member may accept.
 const FILLINGS: [&str; 8] =
     ["1", r#""x""#, "true", "[1]", r#"["x"]"#, "[{}]", r#"{"x":1}"#, r#"{"x":"x"}"#];
@@ -91,7 +93,10 @@ impl<'a> Json<'a> {
     /// Tests whether the type reads this member, and whether it would write the object with another value in its place.
     fn use_of(&self, trials: &mut Trials<'_>, variation: Variation<'_>) -> Result<Use, MergeError> {
         match trials.run(&variation(MISFIT)?)? {
-            Outcome::Same => return Ok(Use::Ignored),
+            Outcome::Same if trials.run(&variation(NO_VALUE)?)? == Outcome::Same => {
+                return Ok(Use::Ignored);
+            }
+            Outcome::Same => return Ok(Use::Read),
             // An untagged enum writes something else for any value that one variant refuses.
             Outcome::Different => return Ok(Use::Read),
             Outcome::Invalid => {}
@@ -163,11 +168,10 @@ impl Findings {
 
 impl Target {
     fn of(trials: &mut Trials<'_>, whole: Variation<'_>) -> Result<Self, MergeError> {
-        // A struct also reads its fields from an array, unless it has a flattened one.
         let complaint = trials.complaint(&whole("[]")?)?;
         Ok(if complaint.expects_map() {
             Target::Map
-        } else if complaint.reads_array() && trials.run(&whole("null")?)? == Outcome::Invalid {
+        } else if complaint.expects_struct() && trials.run(&whole("null")?)? == Outcome::Invalid {
             Target::Struct
         } else {
             Target::Other

@@ -12,7 +12,7 @@ use super::trials::Budget;
 use super::{Json, Kind, MergeError};
 
 /// A string that no enum has as a tag.
-const NO_TAG: &str = r#""zkcells-trial""#;
+pub(super) const NO_TAG: &str = r#""zkcells-trial""#;
 
 /// The most strings that count as tags although the type refuses [`NO_TAG`] in words of its own, as for an address.
 const MAX_UNPROVEN_TAGS: usize = 64;

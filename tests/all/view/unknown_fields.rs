@@ -846,6 +846,8 @@ async fn a_cleared_field_that_the_type_never_writes_does_not_come_back() {
     assert_eq!(cleared::<Vec<Weight>>(r#"[{"x":1}]"#).await, [removed(), refused()]);
     type Any = BTreeMap<String, serde_json::Value>;
     assert_eq!(cleared::<Any>(r#"{"token":"s"}"#).await, [removed(), removed()]);
+    assert_eq!(cleared::<serde_json::Value>(r#"{"a":{"b":1}}"#).await, [removed(), removed()]);
+    assert_eq!(cleared::<Flat<Any>>(r#"{"n":0,"token":"s"}"#).await, [removed(), removed()]);
     let routes = (0..100).map(|key| format!(r#""{key}":"::1""#)).collect::<Vec<_>>().join(",");
     let routes = cleared::<BTreeMap<String, std::net::IpAddr>>(&format!("{{{routes}}}")).await;
     assert_eq!(routes, [removed(), removed()]);
@@ -1164,6 +1166,8 @@ async fn a_variant_or_an_entry_that_is_left_out_is_removed() {
     assert_eq!(no_variant.unwrap(), r#"{"part":{"x":1}}"#);
     let entries = r#"{"n":0,"a":{"name":"a","x":1}}"#;
     assert_eq!(reset::<Flat<BTreeMap<String, Host>>>(entries).await.unwrap(), "{}");
+    let lists = r#"{"n":0,"a":[{"name":"a","x":1}]}"#;
+    assert_eq!(reset::<Flat<BTreeMap<String, Vec<Host>>>>(lists).await.unwrap(), "{}");
 }
 
 #[tokio::test]
@@ -1205,4 +1209,50 @@ async fn the_edits_in_a_struct_that_reappears_move_and_lose_no_field() {
     assert_eq!(replaced.unwrap(), r#"{"tls":{"on":true,"b":{"w":9}}}"#);
     let reset = edited(r#"{"tls":{"on":false,"c":{"w":3,"x":5}}}"#, edit).await;
     assert_eq!(reset, Err(ErrorKind::BadData));
+}
+
+#[tokio::test]
+async fn a_value_that_is_left_out_counts_as_removed_only_if_its_default_is_empty() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(tag = "t")]
+    enum Policy {
+        Fixed { w: u32 },
+    }
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Pool {
+        n: u32,
+        policy: Policy,
+        hosts: Vec<Host>,
+    }
+    impl Default for Pool {
+        fn default() -> Self {
+            Pool { n: 0, policy: Policy::Fixed { w: 0 }, hosts: vec![host("a")] }
+        }
+    }
+    for member in [
+        r#""policy":{"t":"Fixed","w":0,"x":1}"#,
+        r#""policy":{"t":"Fixed","w":1,"x":1}"#,
+        r#""hosts":[{"name":"a","x":1}]"#,
+    ] {
+        let stored = format!(r#"{{"part":{{"n":1,{member}}}}}"#);
+        let result = edited(&stored, |it: &mut Omitted<Pool>| it.part = Pool::default()).await;
+        assert_eq!(result, Err(ErrorKind::BadData), "{member}");
+    }
+}
+
+#[tokio::test]
+async fn what_a_reset_has_left_of_flattened_structs_prevents_no_update() {
+    type Nested = Flat<Omitted<Flat<Omitted<Defaults>>>>;
+    #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+    struct Defaults {
+        #[serde(flatten)]
+        weight: Omitted<Weight>,
+    }
+    let stored = r#"{"n":1,"part":{"n":1,"part":{"part":{"w":1,"x":1},"x":2}}}"#;
+    let reset = edited(stored, |it: &mut Nested| it.inner.part.inner = Omitted::default()).await;
+    let reset = reset.unwrap();
+    assert_eq!(reset, r#"{"n":1,"part":{"n":1,"part":{"part":{"x":1},"x":2}}}"#);
+    let next = edited(&reset, |it: &mut Nested| it.n = 2).await;
+    assert_eq!(next.unwrap(), reset.replacen('1', "2", 1));
 }
