@@ -94,10 +94,10 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 /// - `T` spells the stored keys of a map or the elements of a set differently, and so cannot tell which of them has the
 ///   unknown fields.
 /// - `T` omits an object with unknown fields, and neither serde nor a trial with other values shows whether it always
-///   does, as with `skip_serializing` beside `flatten`.
-/// - The update makes `T` omit a value with unknown fields, and the result can neither hold them nor show that they were
-///   removed. That needs a struct that decodes to its default without its known fields, or a default that is `None`,
-///   empty or another variant without fields.
+///   does, which can happen beside `flatten`, or with a `Serialize` of your own.
+/// - The update makes `T` omit a struct with unknown fields that does not decode to its default without its known ones.
+/// - The update makes `T` omit another value with unknown fields, and no trial shows that its default is `None`, empty or
+///   a variant without fields.
 /// - The update makes `T` omit a struct or an enum whose parent has unknown fields, and was omitted until then.
 /// - One step of the search for unknown fields would have to decode more than 256 MiB.
 ///

@@ -34,9 +34,8 @@ impl Complaint {
         self.after("invalid type: sequence, expected a map").is_some()
     }
 
-    /// Whether the document has an empty array in the place of a struct. Without `flatten`, a struct reads that, too.
-    pub(super) fn expects_struct(&self) -> bool {
-        let prefixes = ["invalid length ", "invalid type: sequence, expected struct "];
-        self.0.is_none() || prefixes.iter().any(|prefix| self.after(prefix).is_some())
+    /// Whether the document is valid, except perhaps for the length of an array.
+    pub(super) fn reads_array(&self) -> bool {
+        self.0.is_none() || self.after("invalid length ").is_some()
     }
 }

@@ -1,17 +1,15 @@
 //! Keeps a place for the unknown fields of a struct that an update has reset, so that its type leaves it out.
 //!
 //! Unlike an option or the entry of a map, such a struct has not been removed. It is written without its known fields.
-//! Any other value that the type now leaves out counts as removed if the type would do the same with an empty one.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::iter::repeat_n;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
 
-use super::outline::Omission;
-use super::tags::NO_TAG;
+use super::outline::{Form, Omission};
+use super::removed::{is_emptied, is_removed, others};
 use super::trials::{Outcome, Trials};
 use super::{FieldId, Json, Kind, MergeError, Role, UnknownField, field_ids, member};
 
@@ -107,63 +105,20 @@ impl Field<'_> {
         if trials.run(&framed)? != Outcome::Same {
             return if is_option { Ok(false) } else { Err(refusal()) };
         }
-        let mut others = BTreeMap::new();
-        self.absent.iter().for_each(|it| find_others(it.value, &mut Vec::new(), &mut others));
-        for (keys, value) in others {
-            let nest = |text: String, key: &&str| format!("{{{}}}", member(key, &text));
-            if !is_removed(value, trials, &|text| {
-                with_first(&keys.iter().rfold(text.into(), nest))
-            })? {
-                return Err(refusal());
+        let mut tested = HashSet::new();
+        for absent in &self.absent {
+            for (keys, value) in others(absent.value) {
+                let nest = |text: String, key: &&str| format!("{{{}}}", member(key, &text));
+                let variation = |text: &str| with_first(&keys.iter().rfold(text.into(), nest));
+                if tested.insert(keys.clone())
+                    && !is_removed(value, keys.is_empty(), trials, &variation)?
+                    && !is_emptied(absent.value, value, trials, &with_first)?
+                {
+                    return Err(refusal());
+                }
             }
         }
         Ok(true)
-    }
-}
-
-/// Whether the type leaves out an empty value, or another variant, in the place of `value`.
-fn is_removed(
-    value: &Json<'_>,
-    trials: &mut Trials<'_>,
-    variation: &dyn Fn(&str) -> String,
-) -> Result<bool, MergeError> {
-    let empty = if matches!(value.kind, Kind::Array(_)) { "[]" } else { "{}" };
-    if trials.run(&variation("null"))? == Outcome::Same
-        || trials.run(&variation(empty))? == Outcome::Same
-    {
-        return Ok(true);
-    }
-    let Kind::Object { members, .. } = &value.kind else { return Ok(false) };
-    let Some((key, tag)) = members.first() else { return Ok(false) };
-    let external = |name: &str| name.to_owned();
-    let internal = |name: &str| format!("{{{}}}", member(key, name));
-    for variant in [&external as &dyn Fn(&str) -> String, &internal] {
-        let complaint = trials.complaint(&variation(&variant(NO_TAG)))?;
-        for name in complaint.other_variants().map(|name| Value::from(name).to_string()) {
-            if name != tag.text && trials.run(&variation(&variant(&name)))? == Outcome::Same {
-                return Ok(true);
-            }
-        }
-    }
-    Ok(false)
-}
-
-/// Adds the outermost values in `value` that have unknown fields and are no structs, by the keys that lead to them.
-fn find_others<'j>(
-    value: &'j Json<'j>,
-    keys: &mut Vec<&'j str>,
-    others: &mut BTreeMap<Vec<&'j str>, &'j Json<'j>>,
-) {
-    match &value.kind {
-        Kind::Object { members, .. } if value.writer.is_required_struct => {
-            for (key, member) in members {
-                keys.push(key);
-                find_others(member, keys, others);
-                keys.pop();
-            }
-        }
-        _ if value.has_unknown() => _ = others.insert(keys.clone(), value),
-        _ => {}
     }
 }
 
@@ -198,7 +153,7 @@ fn find_absent<'j>(
 /// Returns the frame of `value`, if that is a struct with unknown fields.
 fn frame_of(value: &Json<'_>) -> Option<String> {
     let Kind::Object { members, unknown, .. } = &value.kind else { return None };
-    if !value.writer.is_required_struct {
+    if value.writer.form != Form::Struct {
         return None;
     }
     let frames = members.iter().filter_map(|(key, it)| Some(member(key, &frame_of(it)?)));
@@ -210,7 +165,7 @@ fn frame_of(value: &Json<'_>) -> Option<String> {
 /// only if those are the entries of a flattened map, which the update has removed.
 fn repeated_members(value: &Json<'_>) -> Option<String> {
     let Kind::Object { members, unknown, .. } = &value.kind else { return None };
-    if value.writer.is_struct || !value.writer.is_required_struct || !unknown.is_empty() {
+    if value.writer.is_struct || value.writer.form != Form::Struct || !unknown.is_empty() {
         return None;
     }
     let copies = |it: &Json<'_>| if it.has_unknown() { 2 } else { 1 };

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 
 use super::complaint::Complaint;
 use super::origins::{Sequence, each_scalar, origins};
-use super::outline::Omission;
+use super::outline::{Form, Omission};
 use super::trials::{Outcome, Trials};
 use super::{FieldId, Json, Kind, MISFIT, MergeError, Order, Role, field_ids};
 
@@ -78,7 +78,7 @@ impl<'a> Json<'a> {
             }
             let omission = writer.omission(&field.key, own_fields.get(&id).map(String::as_str));
             if clashing.contains_key(&id) {
-                let is_skipped = writer.is_required_struct && omission != Omission::Permanent;
+                let is_skipped = writer.form == Form::Struct && omission != Omission::Permanent;
                 if side == Side::New && is_skipped && field.text.starts_with('{') {
                     changed.insert(id, field.key.clone());
                 }

@@ -10,12 +10,10 @@ use serde_json::Value;
 
 use super::outline::Omission;
 use super::trials::{Outcome, Trials};
-use super::{FieldId, Json, Kind, MISFIT, MergeError, Role};
+use super::{FieldId, Json, Kind, MISFIT, MergeError, Role, member};
 
 /// How many members of one field are tested. Each test decodes the whole document.
 const MAX_TESTED_MEMBERS: usize = 64;
-/// The only kind of JSON that a `serde_json::Value` refuses, unlike a type that ignores it.
-const NO_VALUE: &str = r#"{"$serde_json::private::RawValue":0}"#;
 /// What an empty member may accept.
 const FILLINGS: [&str; 8] =
     ["1", r#""x""#, "true", "[1]", r#"["x"]"#, "[{}]", r#"{"x":1}"#, r#"{"x":"x"}"#];
@@ -81,22 +79,28 @@ impl<'a> Json<'a> {
         }
         let mut roles = HashMap::new();
         for (id, text, omission, holds_nothing) in with_unknown {
-            if holds_nothing || fields.get(&id).is_some_and(|field| field.is_conditional) {
+            if fields.get(&id).is_some_and(|field| field.is_conditional) {
                 roles.insert((id, text), Role::LeftOut);
             } else if omission != Omission::Permanent {
-                roles.insert((id, text), Role::Undecided);
+                roles.insert(
+                    (id, text),
+                    if holds_nothing { Role::LeftOut } else { Role::Undecided },
+                );
             }
         }
         Ok(roles)
     }
 
-    /// Tests whether the type reads this member, and whether it would write the object with another value in its place.
-    fn use_of(&self, trials: &mut Trials<'_>, variation: Variation<'_>) -> Result<Use, MergeError> {
-        match trials.run(&variation(MISFIT)?)? {
-            Outcome::Same if trials.run(&variation(NO_VALUE)?)? == Outcome::Same => {
-                return Ok(Use::Ignored);
-            }
-            Outcome::Same => return Ok(Use::Read),
+    /// Tests whether the type reads this member `key`, and whether it would write the object with another value there.
+    fn use_of(
+        &self,
+        key: &str,
+        trials: &mut Trials<'_>,
+        variation: Variation<'_>,
+    ) -> Result<Use, MergeError> {
+        // A field that accepts any JSON still refuses to appear twice.
+        match trials.run(&variation(&format!("{MISFIT},{}", member(key, MISFIT)))?)? {
+            Outcome::Same => return Ok(Use::Ignored),
             // An untagged enum writes something else for any value that one variant refuses.
             Outcome::Different => return Ok(Use::Read),
             Outcome::Invalid => {}
@@ -155,8 +159,10 @@ impl Findings {
                 && self.uses.len() < MAX_TESTED_MEMBERS
                 && trials.budget.has_spare()
             {
-                let found = value
-                    .use_of(trials, &|other| whole(&object.with_replaced(value.text, other)?))?;
+                let key = keys.last().copied().unwrap_or_default();
+                let found = value.use_of(key, trials, &|other| {
+                    whole(&object.with_replaced(value.text, other)?)
+                })?;
                 self.is_conditional |= found == Use::Written;
                 self.uses.insert(name.clone(), found);
             }
@@ -168,10 +174,11 @@ impl Findings {
 
 impl Target {
     fn of(trials: &mut Trials<'_>, whole: Variation<'_>) -> Result<Self, MergeError> {
+        // A struct also reads its fields from an array, unless it has a flattened one.
         let complaint = trials.complaint(&whole("[]")?)?;
         Ok(if complaint.expects_map() {
             Target::Map
-        } else if complaint.expects_struct() && trials.run(&whole("null")?)? == Outcome::Invalid {
+        } else if complaint.reads_array() && trials.run(&whole("null")?)? == Outcome::Invalid {
             Target::Struct
         } else {
             Target::Other

@@ -26,6 +26,7 @@ mod moves;
 mod noise;
 mod origins;
 mod outline;
+mod removed;
 mod tags;
 mod trials;
 

@@ -23,12 +23,24 @@ pub(super) struct Writer {
     pub(super) name: &'static str,
     /// Whether it is a struct. Serde writes a struct with `flatten` as a map.
     pub(super) is_struct: bool,
-    /// Whether it looks like a struct, with or without `flatten`, and not like an option or a tagged variant.
-    pub(super) is_required_struct: bool,
+    pub(super) form: Form,
     /// The fields that it has reported as skipped, as a derived struct does for `skip_serializing_if`.
     pub(super) skipped: Vec<&'static str>,
     /// Whether it is a struct with a derived serializer. Others need not report what they skip.
     is_derived: bool,
+}
+
+/// What a value looks like to a serializer.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Form {
+    /// A struct, with or without `flatten`.
+    Struct,
+    /// The content of an option.
+    Option,
+    Map,
+    /// A variant, an array or a scalar.
+    #[default]
+    Other,
 }
 
 /// Why a type has not written a field, by its own report.
@@ -78,7 +90,7 @@ impl Outline {
     }
 
     fn in_option(mut self) -> Self {
-        self.writer.is_required_struct = false;
+        self.writer.form = Form::Option;
         self
     }
 }
@@ -217,7 +229,7 @@ impl Serializer for Recorder {
 
     fn serialize_map(mut self, length: Option<usize>) -> Result<Self, Error> {
         // A map knows its length.
-        self.outline.writer.is_required_struct = length.is_none();
+        self.outline.writer.form = if length.is_some() { Form::Map } else { Form::Struct };
         Ok(self)
     }
 
@@ -306,7 +318,7 @@ macro_rules! structs {
             fn end(mut self) -> Result<Outline, Error> {
                 let writer = &mut self.outline.writer;
                 writer.is_derived = self.caller == Some(Location::caller());
-                writer.is_required_struct = !(writer.is_derived && self.is_variant);
+                writer.form = if writer.is_derived && self.is_variant { Form::Other } else { Form::Struct };
                 Ok($finish(self.finish()))
             }
         }

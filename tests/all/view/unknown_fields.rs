@@ -846,8 +846,20 @@ async fn a_cleared_field_that_the_type_never_writes_does_not_come_back() {
     assert_eq!(cleared::<Vec<Weight>>(r#"[{"x":1}]"#).await, [removed(), refused()]);
     type Any = BTreeMap<String, serde_json::Value>;
     assert_eq!(cleared::<Any>(r#"{"token":"s"}"#).await, [removed(), removed()]);
-    assert_eq!(cleared::<serde_json::Value>(r#"{"a":{"b":1}}"#).await, [removed(), removed()]);
-    assert_eq!(cleared::<Flat<Any>>(r#"{"n":0,"token":"s"}"#).await, [removed(), removed()]);
+    assert_eq!(cleared::<serde_json::Value>(r#"{"a":{"b":1}}"#).await, [removed(), refused()]);
+    // These accept any JSON in the place of a member that they read.
+    #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+    struct Swallowing {
+        #[serde(flatten)]
+        host: Option<Host>,
+    }
+    #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+    struct Lenient {
+        #[serde(default)]
+        name: serde_json::Value,
+    }
+    assert_eq!(cleared::<Swallowing>(r#"{"name":"s"}"#).await, [removed(), refused()]);
+    assert_eq!(cleared::<Lenient>(r#"{"name":"s"}"#).await, [removed(), removed()]);
     let routes = (0..100).map(|key| format!(r#""{key}":"::1""#)).collect::<Vec<_>>().join(",");
     let routes = cleared::<BTreeMap<String, std::net::IpAddr>>(&format!("{{{routes}}}")).await;
     assert_eq!(routes, [removed(), removed()]);
@@ -1166,6 +1178,25 @@ async fn a_variant_or_an_entry_that_is_left_out_is_removed() {
     assert_eq!(no_variant.unwrap(), r#"{"part":{"x":1}}"#);
     let entries = r#"{"n":0,"a":{"name":"a","x":1}}"#;
     assert_eq!(reset::<Flat<BTreeMap<String, Host>>>(entries).await.unwrap(), "{}");
+    #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+    #[serde(tag = "t")]
+    enum Open {
+        On(Host),
+        #[default]
+        #[serde(other)]
+        Off,
+    }
+    assert_eq!(reset::<Open>(r#"{"t":"On","name":"a","x":1}"#).await.unwrap(), "{}");
+    #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+    struct Required {
+        n: u32,
+        list: Vec<Host>,
+        map: BTreeMap<String, Host>,
+        option: Option<Host>,
+    }
+    let host = r#"{"name":"a","x":1}"#;
+    let required = format!(r#"{{"n":1,"list":[{host}],"map":{{"k":{host}}},"option":{host}}}"#);
+    assert_eq!(reset::<Required>(&required).await.unwrap(), "{}");
     let lists = r#"{"n":0,"a":[{"name":"a","x":1}]}"#;
     assert_eq!(reset::<Flat<BTreeMap<String, Vec<Host>>>>(lists).await.unwrap(), "{}");
 }
@@ -1242,17 +1273,31 @@ async fn a_value_that_is_left_out_counts_as_removed_only_if_its_default_is_empty
 }
 
 #[tokio::test]
-async fn what_a_reset_has_left_of_flattened_structs_prevents_no_update() {
-    type Nested = Flat<Omitted<Flat<Omitted<Defaults>>>>;
-    #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
-    struct Defaults {
-        #[serde(flatten)]
-        weight: Omitted<Weight>,
+async fn a_struct_that_is_decoded_through_a_value_keeps_its_unknown_fields() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Outer {
+        n: u32,
+        #[serde(default, deserialize_with = "migrate", skip_serializing_if = "is_unset")]
+        part: Weight,
     }
-    let stored = r#"{"n":1,"part":{"n":1,"part":{"part":{"w":1,"x":1},"x":2}}}"#;
-    let reset = edited(stored, |it: &mut Nested| it.inner.part.inner = Omitted::default()).await;
-    let reset = reset.unwrap();
-    assert_eq!(reset, r#"{"n":1,"part":{"n":1,"part":{"part":{"x":1},"x":2}}}"#);
-    let next = edited(&reset, |it: &mut Nested| it.n = 2).await;
-    assert_eq!(next.unwrap(), reset.replacen('1', "2", 1));
+    fn migrate<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Weight, D::Error> {
+        let value = serde_json::Value::deserialize(deserializer)?;
+        serde_json::from_value(value).map_err(serde::de::Error::custom)
+    }
+    let result = edited(r#"{"n":0,"part":{"w":0,"x":1}}"#, |it: &mut Outer| it.n = 1).await;
+    assert_eq!(result.unwrap(), r#"{"n":1,"part":{"w":0,"x":1}}"#);
+}
+
+#[tokio::test]
+async fn an_option_that_refuses_null_can_be_removed() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Patch {
+        #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+        host: Option<Host>,
+    }
+    fn present<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Option<Host>, D::Error> {
+        Host::deserialize(input).map(Some)
+    }
+    let result = edited(r#"{"host":{"name":"a","x":1}}"#, |it: &mut Patch| it.host = None).await;
+    assert_eq!(result.unwrap(), "{}");
 }
