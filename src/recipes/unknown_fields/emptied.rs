@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::outline::{Form, Omission};
-use super::removed::{is_emptied, is_removed, others};
+use super::removed::{is_emptied, is_removed, needs_no_entries, others};
 use super::trials::{Outcome, Trials};
 use super::{FieldId, Json, Kind, MergeError, Role, UnknownField, field_ids, member};
 
@@ -93,6 +93,7 @@ impl Field<'_> {
             with_members(document, [self], &|it| Some(it.member(&repeated_members(it.value)?)));
         if self.absent.iter().all(|it| repeated_members(it.value).is_some())
             && trials.run(&repeated)? != Outcome::Invalid
+            && needs_no_entries(first.value, trials, &with_first)?
         {
             return Ok(false);
         }
@@ -161,8 +162,8 @@ fn frame_of(value: &Json<'_>) -> Option<String> {
     (!frames.is_empty() || !unknown.is_empty()).then(|| format!("{{{}}}", frames.join(",")))
 }
 
-/// Returns a struct with `flatten` that has no unknown field itself, with each member twice that has one. That decodes
-/// only if those are the entries of a flattened map, which the update has removed.
+/// Returns a struct with `flatten` that has no unknown field itself, with each member twice that has one. That does not
+/// decode if one of those is a field of the struct.
 fn repeated_members(value: &Json<'_>) -> Option<String> {
     let Kind::Object { members, unknown, .. } = &value.kind else { return None };
     if value.writer.is_struct || value.writer.form != Form::Struct || !unknown.is_empty() {

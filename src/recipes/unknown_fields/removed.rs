@@ -29,12 +29,16 @@ pub(super) fn is_removed(
     let Some((key, tag)) = members.first() else { return Ok(false) };
     let external = |name: &str| name.to_owned();
     let internal = |name: &str| format!("{{{}}}", member(key, name));
+    // If this variant is the default, each of its aliases would pass for another.
+    if trials.run(&variation(&internal(tag.text)))? == Outcome::Same {
+        return Ok(false);
+    }
     for variant in [&external as &dyn Fn(&str) -> String, &internal] {
         let complaint = trials.complaint(&variation(&variant(NO_TAG)))?;
         // A variant with `#[serde(other)]` takes any tag.
         let names = complaint.other_variants().map(|name| Value::from(name).to_string());
         for name in names.chain([NO_TAG.to_owned()]) {
-            if name != tag.text && trials.run(&variation(&variant(&name)))? == Outcome::Same {
+            if trials.run(&variation(&variant(&name)))? == Outcome::Same {
                 return Ok(true);
             }
         }
@@ -52,6 +56,26 @@ pub(super) fn is_emptied(
     let mut is_omitted =
         |scalars| Ok(trials.run(&variation(&emptied(whole, scalars)))? == Outcome::Same);
     Ok(empty(part).is_some() && (is_omitted(Scalars::Kept)? || is_omitted(Scalars::Zero)?))
+}
+
+/// Whether the type leaves out `whole` without its objects, as it does if those are the entries of a flattened map.
+pub(super) fn needs_no_entries(
+    whole: &Json<'_>,
+    trials: &mut Trials<'_>,
+    variation: &dyn Fn(&str) -> String,
+) -> Result<bool, MergeError> {
+    let Kind::Object { members, .. } = &whole.kind else { return Ok(false) };
+    let rest = |scalars| {
+        let kept = members.iter().filter(|(_, it)| !it.has_object());
+        let texts = kept.map(|(key, it)| member(key, &emptied(it, scalars)));
+        format!("{{{}}}", texts.collect::<Vec<_>>().join(","))
+    };
+    for text in ["{}".to_owned(), rest(Scalars::Kept), rest(Scalars::Zero)] {
+        if trials.run(&variation(&text))? == Outcome::Same {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Returns the empty value of an option, a map or an array.

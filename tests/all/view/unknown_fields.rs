@@ -1301,3 +1301,35 @@ async fn an_option_that_refuses_null_can_be_removed() {
     let result = edited(r#"{"host":{"name":"a","x":1}}"#, |it: &mut Patch| it.host = None).await;
     assert_eq!(result.unwrap(), "{}");
 }
+
+#[tokio::test]
+async fn a_default_variant_is_not_taken_for_a_removed_one() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum Transport {
+        Tcp { port: u16 },
+    }
+    impl Default for Transport {
+        fn default() -> Self {
+            Transport::Tcp { port: 0 }
+        }
+    }
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(tag = "t")]
+    enum Policy {
+        #[serde(alias = "fixed")]
+        Fixed(Weight),
+    }
+    impl Default for Policy {
+        fn default() -> Self {
+            Policy::Fixed(Weight::default())
+        }
+    }
+    let stored = r#"{"part":{"n":0,"Tcp":{"port":1,"x":1}}}"#;
+    let flattened = edited(stored, |it: &mut Omitted<Flat<Transport>>| *it = Omitted::default());
+    let stored = r#"{"part":{"t":"Fixed","w":1,"x":1}}"#;
+    let aliased = edited(stored, |it: &mut Omitted<Policy>| *it = Omitted::default());
+    assert_eq!(
+        [flattened.await, aliased.await],
+        [Err(ErrorKind::BadData), Err(ErrorKind::BadData)]
+    );
+}
