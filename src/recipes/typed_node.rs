@@ -95,10 +95,11 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 ///   unknown fields.
 /// - `T` omits an object with unknown fields, and neither serde nor a trial with other values shows whether it always
 ///   does, which can happen beside `flatten`, or with a `Serialize` of your own.
-/// - The update makes `T` omit a struct with unknown fields that does not decode to its default without its known ones.
-///   Give such a struct `#[serde(default)]`.
-/// - The update makes `T` omit another value with unknown fields, and no trial shows that it was removed: that the
-///   default is `None`, empty or another variant. No trial shows that for a flattened map below an omitted struct.
+/// - The update makes `T` omit a struct with unknown fields that does not decode to its default without its known fields.
+///   Put `#[serde(default)]` on the struct's type, and on the structs nested in it.
+/// - The update makes `T` omit another value with unknown fields, and no trial shows that its default is `None`, empty or
+///   another variant without required fields.
+/// - The update makes `T` omit a struct whose nested struct has a flattened map with unknown fields in its entries.
 /// - The update makes `T` omit a struct or an enum whose parent has unknown fields, and was omitted until then.
 /// - One step of the search for unknown fields would have to decode more than 256 MiB.
 ///
