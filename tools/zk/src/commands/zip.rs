@@ -1,5 +1,6 @@
 //! `zk zip` and `zk unzip`: Vitess-compatible archives, with one file per node, named by its path.
 
+use std::collections::HashSet;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read as _, Write as _};
 use std::path::PathBuf;
@@ -41,9 +42,10 @@ const PROTECTED_COMMENT: &str = "zkcells: protected node";
 Example:
   zk zip /zk/nyc/vt vt.zip
 
-Saves the data of all persistent nodes below each PATH, and of PATH if it has any. ACLs,
-sequence counters and null data are not saved; zk backup keeps them. Protected nodes
-get file mode 600, and a comment that zk unzip checks.
+Saves the data of each PATH, and of all persistent nodes below it. An empty PATH has no
+file of its own if a node below it has one. ACLs, sequence counters and null data are
+not saved; zk backup keeps them. Protected nodes get file mode 600, and a comment that
+zk unzip checks.
 
 An existing file is replaced only by a complete archive. If you may not read a subtree,
 the exit code is 3; if FILE already exists, the rest is written to FILE.partial.")]
@@ -106,23 +108,20 @@ pub(super) async fn zip(context: &mut Context, args: ZipArgs) -> Result<(), Stop
     let output = NewFile::create(&args.file)?;
     let progress = Progress::new("nodes saved");
     let mut archive = ZipWriter::new(BufWriter::new(&output.file));
+    let all_roots: HashSet<&ZkPath> = roots.iter().collect();
+    let mut roots_without_files = all_roots.clone();
+    let mut empty_roots = Vec::new();
     while let Some(entry) = entries.next().await {
         match entry {
             Ok(entry) if entry.stat.is_ephemeral() => {}
-            Ok(entry) if roots.contains(&entry.path) && entry.data.is_empty() => {}
+            Ok(entry) if entry.data.is_empty() && all_roots.contains(&entry.path) => {
+                empty_roots.push(entry);
+            }
             Ok(entry) => {
-                let options = FullFileOptions::default()
-                    .last_modified_time(modified(&entry).unwrap_or_default());
-                let options = if is_open(&entry.acl) {
-                    options.unix_permissions(OPEN_MODE)
-                } else {
-                    options.unix_permissions(PROTECTED_MODE).with_file_comment(PROTECTED_COMMENT)
-                };
-                let started =
-                    archive.start_file(entry.path.as_str(), options).map_err(io::Error::from);
-                started
-                    .and_then(|()| archive.write_all(&entry.data))
-                    .map_err(|err| output.error(err))?;
+                if let Some(parent) = entry.path.parent() {
+                    roots_without_files.remove(&parent);
+                }
+                add_file(&mut archive, &entry).map_err(|err| output.error(err))?;
                 progress.add(1);
             }
             Err(err) if err.kind() == ErrorKind::NoAuth => {
@@ -131,6 +130,13 @@ pub(super) async fn zip(context: &mut Context, args: ZipArgs) -> Result<(), Stop
             }
             Err(err) => return Err(err.into()),
         }
+    }
+    // Empty roots alone are no archive: the tree may have been wiped, and the file may hold its last copy.
+    let is_empty = progress.count() == 0;
+    // `unzip` creates the other roots as parents, which leaves their data as it is.
+    for root in empty_roots.iter().filter(|root| roots_without_files.contains(&root.path)) {
+        add_file(&mut archive, root).map_err(|err| output.error(err))?;
+        progress.add(1);
     }
     let finished = archive.finish().map_err(io::Error::from).and_then(|mut file| file.flush());
     finished.map_err(|err| output.error(err))?;
@@ -147,7 +153,7 @@ pub(super) async fn zip(context: &mut Context, args: ZipArgs) -> Result<(), Stop
             }
         }
     }
-    if progress.count() == 0 {
+    if is_empty {
         let why = "no node below PATH could be read, so no archive was written; zk backup also saves PATH";
         return Err(output.error(io::Error::other(why)).into());
     }
@@ -157,6 +163,18 @@ pub(super) async fn zip(context: &mut Context, args: ZipArgs) -> Result<(), Stop
         output.finish_partial("archive")?
     }
     context.out.item(|| Item::default().with("nodes", progress.count()))
+}
+
+fn add_file(archive: &mut ZipWriter<BufWriter<&File>>, entry: &Entry) -> io::Result<()> {
+    let options =
+        FullFileOptions::default().last_modified_time(modified(entry).unwrap_or_default());
+    let options = if is_open(&entry.acl) {
+        options.unix_permissions(OPEN_MODE)
+    } else {
+        options.unix_permissions(PROTECTED_MODE).with_file_comment(PROTECTED_COMMENT)
+    };
+    archive.start_file(entry.path.as_str(), options)?;
+    archive.write_all(&entry.data)
 }
 
 fn modified(entry: &Entry) -> Option<zip::DateTime> {
