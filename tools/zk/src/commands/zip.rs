@@ -9,13 +9,13 @@ use futures::StreamExt as _;
 use futures::future::join_all;
 use zip::write::FullFileOptions;
 use zip::{ZipArchive, ZipWriter};
-use zkcells::internal::tree::{CellList, Scope};
+use zkcells::internal::tree::{CellList, Scope, is_mount};
 use zkcells::tree::{Entry, ScanOptions};
 use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_change::openness::is_open;
 use zkcells_data::inspect::item::Item;
 use zkcells_data::sources::{
-    Source as _, check_root_identity, root_identity, scope_without_reserved,
+    Source as _, check_root_identity, is_above_cells, root_identity, scope_without_reserved,
 };
 use zkcells_text::file_names::node_name;
 
@@ -42,10 +42,10 @@ const PROTECTED_COMMENT: &str = "zkcells: protected node";
 Example:
   zk zip /zk/nyc/vt vt.zip
 
-Saves the data of each PATH, and of all persistent nodes below it. An empty PATH has no
-file of its own if a node below it has one. ACLs, sequence counters and null data are
-not saved; zk backup keeps them. Protected nodes get file mode 600, and a comment that
-zk unzip checks.
+Saves the data of each PATH, and of all persistent nodes below it. An empty, open PATH has
+no file of its own if a node below it has one. If each PATH is empty and has no such
+node, no archive is written. ACLs, sequence counters and null data are not saved; zk
+backup keeps them. Protected nodes get file mode 600, and a comment that zk unzip checks.
 
 An existing file is replaced only by a complete archive. If you may not read a subtree,
 the exit code is 3; if FILE already exists, the rest is written to FILE.partial.")]
@@ -111,6 +111,8 @@ pub(super) async fn zip(context: &mut Context, args: ZipArgs) -> Result<(), Stop
     let all_roots: HashSet<&ZkPath> = roots.iter().collect();
     let mut roots_without_files = all_roots.clone();
     let mut empty_roots = Vec::new();
+    // Empty roots and cells do not count: the tree may have been wiped, and the file may hold its last copy.
+    let mut has_content = false;
     while let Some(entry) = entries.next().await {
         match entry {
             Ok(entry) if entry.stat.is_ephemeral() => {}
@@ -121,6 +123,7 @@ pub(super) async fn zip(context: &mut Context, args: ZipArgs) -> Result<(), Stop
                 if let Some(parent) = entry.path.parent() {
                     roots_without_files.remove(&parent);
                 }
+                has_content |= !is_empty_top(&entry);
                 add_file(&mut archive, &entry).map_err(|err| output.error(err))?;
                 progress.add(1);
             }
@@ -131,12 +134,13 @@ pub(super) async fn zip(context: &mut Context, args: ZipArgs) -> Result<(), Stop
             Err(err) => return Err(err.into()),
         }
     }
-    // Empty roots alone are no archive: the tree may have been wiped, and the file may hold its last copy.
-    let is_empty = progress.count() == 0;
-    // `unzip` creates the other roots as parents, which leaves their data as it is.
-    for root in empty_roots.iter().filter(|root| roots_without_files.contains(&root.path)) {
-        add_file(&mut archive, root).map_err(|err| output.error(err))?;
-        progress.add(1);
+    for root in &empty_roots {
+        // `unzip` creates the other roots as parents, which leaves the data of an existing one as it is.
+        let needs_mark = !is_open(&root.acl) && !is_empty_top(root);
+        if needs_mark || roots_without_files.contains(&root.path) {
+            add_file(&mut archive, root).map_err(|err| output.error(err))?;
+            progress.add(1);
+        }
     }
     let finished = archive.finish().map_err(io::Error::from).and_then(|mut file| file.flush());
     finished.map_err(|err| output.error(err))?;
@@ -153,8 +157,8 @@ pub(super) async fn zip(context: &mut Context, args: ZipArgs) -> Result<(), Stop
             }
         }
     }
-    if is_empty {
-        let why = "no node below PATH could be read, so no archive was written; zk backup also saves PATH";
+    if !has_content {
+        let why = "nothing but an empty PATH or cell could be read, so no archive was written; zk backup also saves those";
         return Err(output.error(io::Error::other(why)).into());
     }
     if context.exit_code() == 0 {
@@ -163,6 +167,11 @@ pub(super) async fn zip(context: &mut Context, args: ZipArgs) -> Result<(), Stop
         output.finish_partial("archive")?
     }
     context.out.item(|| Item::default().with("nodes", progress.count()))
+}
+
+/// Whether `entry` has no data, and is the top of a cell or a chroot, or is above the cells.
+fn is_empty_top(entry: &Entry) -> bool {
+    entry.data.is_empty() && (is_mount(&entry.path) || is_above_cells(entry))
 }
 
 fn add_file(archive: &mut ZipWriter<BufWriter<&File>>, entry: &Entry) -> io::Result<()> {
