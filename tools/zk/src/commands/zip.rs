@@ -158,7 +158,8 @@ pub(super) async fn zip(context: &mut Context, args: ZipArgs) -> Result<(), Stop
         }
     }
     if !has_content {
-        let why = "nothing but an empty PATH or cell could be read, so no archive was written; zk backup also saves those";
+        let why = "no archive was written, because each PATH or match is ephemeral, unreadable, or empty \
+                   with nothing to save below it; zk backup also saves empty nodes";
         return Err(output.error(io::Error::other(why)).into());
     }
     if context.exit_code() == 0 {
