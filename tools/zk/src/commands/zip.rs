@@ -43,9 +43,10 @@ Example:
   zk zip /zk/nyc/vt vt.zip
 
 Saves the data of each PATH, and of all persistent nodes below it. An empty, open PATH has
-no file of its own if a node below it has one. If each PATH is empty and has no such
-node, no archive is written. ACLs, sequence counters and null data are not saved; zk
-backup keeps them. Protected nodes get file mode 600, and a comment that zk unzip checks.
+no file of its own if a node below it has one. No archive is written if all PATHs,
+matches and cells are empty and have no persistent children. ACLs, sequence counters and
+null data are not saved; zk backup keeps them. Protected nodes get file mode 600, and a
+comment that zk unzip checks.
 
 An existing file is replaced only by a complete archive. If you may not read a subtree,
 the exit code is 3; if FILE already exists, the rest is written to FILE.partial.")]
@@ -136,7 +137,7 @@ pub(super) async fn zip(context: &mut Context, args: ZipArgs) -> Result<(), Stop
     }
     for root in &empty_roots {
         // `unzip` creates the other roots as parents, which leaves the data of an existing one as it is.
-        let needs_mark = !is_open(&root.acl) && !is_empty_top(root);
+        let needs_mark = !is_open(&root.acl) && !is_above_cells(root);
         if needs_mark || roots_without_files.contains(&root.path) {
             add_file(&mut archive, root).map_err(|err| output.error(err))?;
             progress.add(1);
@@ -244,7 +245,10 @@ fn read_entry(
     max_bytes: usize,
 ) -> io::Result<Option<(ZkPath, Vec<u8>)>> {
     let file = archive.by_index(index)?;
-    if file.name_raw().ends_with(b"/") {
+    // `zip` gives the top of a chroot the name `/`, which other archivers use for a directory.
+    let is_top =
+        file.name_raw() == b"/" && (file.size() > 0 || file.comment() == PROTECTED_COMMENT);
+    if file.name_raw().ends_with(b"/") && !is_top {
         return Ok(None);
     }
     // Old versions of Go wrote UTF-8 without setting the UTF-8 flag.
@@ -259,7 +263,7 @@ fn read_entry(
         return Err(unusable("is a symbolic link; replace it with a copy"));
     }
     let Some(relative) = node_name(name).map_err(unusable)? else { return Ok(None) };
-    let path = top.join(relative).map_err(io::Error::other)?;
+    let path = if is_top { top.clone() } else { top.join(relative).map_err(io::Error::other)? };
     let mut data = Vec::new();
     if file.take(max_bytes as u64 + 1).read_to_end(&mut data)? > max_bytes {
         return Err(io::Error::other(format!(
