@@ -213,7 +213,7 @@ pub trait ConnExt: Conn {
 
     /// Replaces the data of a node and returns its new [`Stat`].
     ///
-    /// Concurrent sets are never merged. For many nodes, a [`multi`](Self::multi) of 16 sets is about six times as fast.
+    /// Concurrent sets are never merged. For many nodes, a [`multi`](Self::multi) of 16 sets is several times as fast.
     ///
     /// # Errors
     ///
