@@ -31,8 +31,8 @@ use crate::damage::{Cases, Damage};
 use crate::journal::{Change, ChangeId, Ending, Journal, JournalFile};
 use crate::new_acls::{NewAcls, ParentAcls};
 use crate::rollout::{
-    CellOutcome, CellPlan, CellReport, PlanAge, RolloutEvent, RolloutOptions, RolloutReport,
-    Supervisor, cell_name, is_permanent,
+    CellOutcome, CellPlan, PlanAge, RolloutEvent, RolloutOptions, RolloutReport, Supervisor,
+    cell_name,
 };
 use crate::rules::{self, Exposure, Objections};
 
@@ -270,7 +270,7 @@ impl Execution {
             RolloutOptions { waves, age: self.age, is_undo, ignores_missing: self.ignores_missing };
         let recorder = Recorder { file: &self.file, conn, reads, checker };
         let report = rollout.run(conn, &options, &recorder).await;
-        let Some(mut file) = self.file.get_mut().take() else { return report };
+        let Some(file) = self.file.get_mut().take() else { return report };
         if report.cells.iter().all(|cell| cell.outcome == CellOutcome::Unchanged)
             && !rollout.has_unconfirmed_writes()
         {
@@ -279,11 +279,6 @@ impl Execution {
         } else if report.failure.is_none() {
             file.end(Ending::Done);
         } else if rollout.is_rolling_back() {
-            let is_finished = |cell: &CellReport| {
-                cell.outcome != CellOutcome::Unknown && cell.problems.iter().all(is_permanent)
-            };
-            let cells = report.cells.iter().enumerate().filter(|(_, cell)| is_finished(cell));
-            file.add_rolled_back(&Vec::from_iter(cells.map(|(at, _)| at)), report.cells.len());
             file.end(Ending::after_rolling_back(report.cells.iter().flat_map(|it| &it.problems)));
         } else {
             file.end(if is_undo { Ending::Failed } else { Ending::Unfinished });

@@ -770,19 +770,6 @@ impl JournalFile {
         }
     }
 
-    /// Records that the cells at these `positions` are rolled back, so that the next undo does not do that twice.
-    ///
-    /// If they are all `total` cells, nothing is recorded. Whoever repeats a complete rollback has to review it. Nor is
-    /// it for a move, whose copies may be deleted only after another look at the restored originals.
-    pub fn add_rolled_back(&mut self, positions: &[usize], total: usize) {
-        if positions.len() == total || matches!(self.kind, Kind::Plan { is_move: true, .. }) {
-            return;
-        }
-        for cell in positions.iter().copied() {
-            self.add_event(&RolloutEvent::RolledBack { cell });
-        }
-    }
-
     /// Adds the ending, and unlocks the file.
     pub fn end(mut self, ending: Ending) {
         self.add(Line::End(ending));

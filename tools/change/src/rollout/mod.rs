@@ -111,6 +111,7 @@ mod plan;
 mod planning;
 mod progress;
 mod reverse;
+mod reverts;
 mod send;
 mod stored;
 #[cfg(test)]
@@ -139,6 +140,7 @@ use self::progress::CellProgress;
 pub(crate) use self::progress::is_placeholder;
 pub use self::progress::{EditState, RolloutEvent};
 pub use self::reverse::{Reversal, Rollback};
+pub use self::reverts::Reverts;
 pub(crate) use self::send::{operations, send_ops};
 pub use self::unreverted::MAX_PROBLEMS;
 use self::unreverted::{Copies, UnrevertedNodes};
@@ -371,21 +373,21 @@ impl Rollout {
                 self.plan.set_created_path(*cell, *edit, path)
             }
             RolloutEvent::RollingBack => self.is_rolling_back = true,
-            RolloutEvent::RolledBack { cell } => {
-                let progress = self.progress.get_mut(*cell);
-                if let Some(it) = progress.filter(|it| !it.states.contains(&EditState::Unknown)) {
-                    it.states.fill(EditState::Pending);
-                }
-            }
             RolloutEvent::Restored { .. } => {}
         }
     }
 
-    /// Whether each edit of `cell` was applied. That is also true if the cell has none.
-    pub fn has_applied_all_of(&self, cell: &str) -> bool {
-        let mut cells = self.plan.cells().iter().zip(&self.progress);
-        let is_applied = |state: &EditState| *state == EditState::Applied;
-        cells.all(|(plan, progress)| plan.cell != cell || progress.states.iter().all(is_applied))
+    /// Returns the number of edits that a rollback leaves out, because an earlier one has [reverted](EditState::Reverted) them.
+    pub fn reverted_edits(&self) -> usize {
+        self.progress.iter().map(|it| it.count(EditState::Reverted)).sum()
+    }
+
+    /// Makes the next rollback look at all applied edits again.
+    pub fn forget_reverted(&mut self) {
+        let states = self.progress.iter_mut().flat_map(|it| &mut it.states);
+        for state in states.filter(|it| **it == EditState::Reverted) {
+            *state = EditState::Applied;
+        }
     }
 
     /// Whether any edit is or may have been applied.
@@ -395,11 +397,7 @@ impl Rollout {
 
     /// Returns the number of edits that were [skipped](EditState::Skipped).
     pub fn skipped_edits(&self) -> usize {
-        self.progress
-            .iter()
-            .flat_map(|it| &it.states)
-            .filter(|it| **it == EditState::Skipped)
-            .count()
+        self.progress.iter().map(|it| it.count(EditState::Skipped)).sum()
     }
 
     /// Whether a write may have been sent, and has no reply.
@@ -580,12 +578,10 @@ impl Rollout {
             for (plan, progress) in &wave {
                 tasks.push(reverse::plan(conn, &plan.edits, progress, copies));
             }
-            for ((plan, progress), found) in wave.into_iter().zip(future::join_all(tasks).await) {
+            for found in future::join_all(tasks).await {
                 match found {
                     Ok(found) => {
-                        if found.unreverted.errors.iter().all(is_permanent) {
-                            all.whole_cells.push((progress.cell, plan.cell.clone()));
-                        }
+                        all.reverts.push(found.reverts);
                         copies = found.unreverted.copies;
                         all.lacks_created_node |= found.lacks_created_node;
                         all.plan.append(found.plan);

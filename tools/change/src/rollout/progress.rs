@@ -25,9 +25,7 @@ use crate::openness::admits_others;
 /// | `Pending` | `Applied` | it deletes an ephemeral node that is already gone |
 /// | `Pending` | `Skipped` | with `ignores_missing`, it deletes a node that is already gone |
 /// | `Pending`, `Unknown` | `Skipped` | an undo or a rollback cannot write it |
-/// | `Applied` | `Pending` | a replay finds that its cell [was rolled back](RolloutEvent::RolledBack) |
-///
-/// The rollback of single edits is not recorded, so each attempt looks at the nodes of all sent edits.
+/// | `Applied` | `Reverted` | a replay finds that a rollback or an undo has finished its node |
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EditState {
@@ -39,6 +37,9 @@ pub enum EditState {
     Applied,
     /// It is left out, because an undo or a rollback cannot write it, or its node is already gone.
     Skipped,
+    /// It was applied, and its node was rolled back. A later attempt must not restore that node twice, because a worker
+    /// may have consumed it since.
+    Reverted,
 }
 
 /// An entry in the journal of a rollout. It can be stored with serde.
@@ -75,12 +76,6 @@ pub enum RolloutEvent {
     },
     /// A rollback or an undo has begun, so the ending that the journal has for the rollout no longer holds.
     RollingBack,
-    /// One cell was rolled back as far as is possible, although others were not. A later attempt leaves it alone, unless one of its
-    /// writes is unconfirmed, and so may still arrive.
-    RolledBack {
-        /// The position of the cell in the plan.
-        cell: usize,
-    },
 }
 
 /// The progress of a rollout in one cell.
@@ -170,6 +165,10 @@ impl CellProgress {
                 *slot = state;
             }
         }
+    }
+
+    pub(super) fn count(&self, state: EditState) -> usize {
+        self.states.iter().filter(|it| **it == state).count()
     }
 
     /// Sets the state of `edits`, and records that.

@@ -1,7 +1,7 @@
 //! Rolls back the edits of one cell.
 //!
-//! The writes follow from the present state of the nodes, not from a record of earlier attempts. So an attempt that
-//! was interrupted at any point is finished by the next one.
+//! The writes follow from the present state of the nodes, so an attempt that was interrupted at any point is finished
+//! by the next one. Only the nodes that an earlier attempt is known to have finished are left out; see [`Reverts`].
 //!
 //! The edits are visited from the last to the first. A node may have up to three: a temporary ACL or a create, new data,
 //! and its final ACL. The rollback then sets the temporary ACL again, and replaces it at the end.
@@ -28,6 +28,7 @@ use super::planning::missing_parents;
 use super::progress::{
     CellProgress, has_data, is_half_created, is_large, is_placeholder, is_stored_acl,
 };
+use super::reverts::{Reverts, unfinished_nodes};
 use super::unreverted::{CHANGED, CHANGED_ACL, Copies, NEW_DATA, UnrevertedNodes, stays};
 use super::{
     CellOutcome, CellPlan, CellReport, Edit, EditKind, EditState, Edits, OPERATION, Page, Plan,
@@ -46,8 +47,8 @@ pub struct Reversal {
     /// The sets that would restore those of `unreverted` that were created again without data. A rollback does not make them,
     /// because such a node may be a container, which the servers delete with its data.
     pub emptied: Plan,
-    /// The cells that `plan` rolls back as far as is possible, each with its position in the rollout.
-    pub whole_cells: Vec<(usize, String)>,
+    /// For each cell that was read, the edits that `plan` reverts.
+    pub reverts: Vec<Reverts>,
     /// One error for each cell that could not be read.
     pub unreachable: Vec<Error>,
     /// Whether a node that the rollout may have created is missing.
@@ -95,6 +96,7 @@ pub(super) struct CellReversal {
     pub(super) unreverted: UnrevertedNodes,
     pub(super) emptied: Plan,
     pub(super) lacks_created_node: bool,
+    pub(super) reverts: Reverts,
     /// Whether an edit may have been applied although the node does not show it.
     has_unknown_edit: bool,
     /// The positions of the unconfirmed edits whose nodes show their results.
@@ -148,6 +150,8 @@ pub(super) async fn plan(
     for edit in std::mem::take(&mut reversal.last_acls).into_values() {
         reversal.plan.push(edit);
     }
+    reversal.reverts.cell = progress.cell;
+    reversal.reverts.edits.retain(|(_, key)| !reversal.unreverted.has_key(*key));
     Ok(reversal)
 }
 
@@ -208,7 +212,8 @@ async fn read_nodes(
 fn was_never_deleted(node: &Entry, before: &Entry, state: EditState) -> bool {
     let later_writes = node.stat.version.wrapping_sub(before.stat.version);
     let has_lost_data = later_writes < 0 || (later_writes == 0 && node.data != before.data);
-    state != EditState::Applied && node.stat.czxid == before.stat.czxid && !has_lost_data
+    let is_confirmed = matches!(state, EditState::Applied | EditState::Reverted);
+    !is_confirmed && node.stat.czxid == before.stat.czxid && !has_lost_data
 }
 
 /// Whether one of the two nodes is ephemeral, and the other does not belong to the same session.
@@ -295,9 +300,18 @@ impl CellReversal {
         }
         for ((index, edit), node) in needed.into_iter().zip(nodes) {
             let state = progress.state(index);
+            if state == EditState::Applied {
+                self.reverts.edits.push((index, key_of(edit.path())));
+            }
             match (edit, node) {
+                (Edit::Delete(_), Ok(None)) if state == EditState::Reverted => {
+                    self.leave(edit, "it was restored before, and has been deleted since");
+                    self.unreverted.miss_original();
+                }
                 // Another client may have deleted an original that the move has left, or restored its ensemble.
-                (Edit::Delete(original), node) if !progress.was_sent(index) => {
+                (Edit::Delete(original), node)
+                    if matches!(state, EditState::Pending | EditState::Skipped) =>
+                {
                     if node.ok().flatten().is_none_or(|it| !was_never_deleted(&it, original, state))
                     {
                         self.unreverted.miss_original();
@@ -748,6 +762,9 @@ async fn attempt(
     copies: Copies,
 ) -> Result<CellReversal> {
     let mut reversal = plan(conn, &cell.edits, progress, copies).await?;
+    let mut unfinished = HashSet::new();
+    let mut result = Ok(());
+    // The inverses of one cell are in that cell, so there is at most one turn.
     for inverse in reversal.plan.cells() {
         let mut writing = CellProgress::new(0, inverse, progress.is_move);
         writing.pin = progress.pin.clone();
@@ -756,13 +773,15 @@ async fn attempt(
         let written =
             apply::write(conn, inverse, &mut writing, &supervisor, Part::All(PlanAge::Unknown))
                 .await;
+        result = result.and(written);
+        unfinished.extend(unfinished_nodes([(inverse, &writing)])?);
         let skipped = writing.unreverted.take().unwrap_or_default();
         reversal.has_skipped |= !skipped.is_empty();
         reversal.unreverted.merge(skipped);
         progress.pin = writing.pin;
-        written?;
     }
-    Ok(reversal)
+    reversal.reverts.without(&unfinished).iter().for_each(|event| supervisor.record(event));
+    result.map(|()| reversal)
 }
 
 /// Records the top nodes that a rollback restores. Its other events are about the inverse plan, which is not in the journal.

@@ -123,7 +123,12 @@ impl UnrevertedNodes {
     }
 
     pub(super) fn contains(&self, path: &ZkPath) -> bool {
-        self.paths.contains(&key_of(path))
+        self.has_key(key_of(path))
+    }
+
+    /// Whether the node stays whose path has this [`key_of`].
+    pub(super) fn has_key(&self, key: u64) -> bool {
+        self.paths.contains(&key)
     }
 
     /// Returns why the `inverse` of an edit must not be written, given what has stayed so far.

@@ -43,7 +43,7 @@ async fn a_value_that_stays_is_not_called_rolled_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_undo_skips_a_cell_with_a_conflict_and_finishes_a_move() {
+async fn a_second_undo_reports_a_conflict_again_and_finishes_a_move() {
     let last = "zk undo --list | awk '/^[0-9]/ && !n++ { print $1 }' > id";
     let partial = "zk --config dead.json --timeout 1s undo $(cat id) --partial --yes";
     let fleet = Fleet::start().await;
@@ -62,10 +62,35 @@ async fn a_second_undo_skips_a_cell_with_a_conflict_and_finishes_a_move() {
             "",
         ),
         (partial, 3, "again"),
-        (
-            "zk rm /zk/b/app/config; zk undo $(cat id) --yes; zk cat /zk/b/app/config",
-            1,
-            "no such node",
-        ),
+        ("zk rm /zk/b/app/config; zk undo $(cat id) --yes", 3, "skipping 1 edit"),
+        ("zk cat /zk/b/app/config", 1, "no such node"),
     ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_second_undo_does_not_restore_a_consumed_node() {
+    let last = "zk undo --list | awk '/^[0-9]/ && !n++ { print $1 }' > id";
+    for (change, options, repair, code) in [
+        // Only a conflict is left.
+        ("rm '/zk/b/app/{config,name}' --yes", "", "zk create /zk/b/app/name other", 3),
+        // The cell is unfinished.
+        (
+            "rm /zk/b/app/config /zk/b/app/dir/leaf",
+            "",
+            "zk acl set world:anyone:ra /zk/b/app/dir",
+            0,
+        ),
+        // The original of a move is back, and its copy is in a cell that is down.
+        ("mv /zk/b/app/config /zk/a/app/moved --yes", "--config dead.json --timeout 1s", "true", 3),
+    ] {
+        let fleet = Fleet::start().await;
+        fleet.ok(&format!("zk {change}; {last}; {repair}"));
+        fleet.assert_all(&[
+            (&format!("zk {options} undo $(cat id) --partial --yes"), 3, ""),
+            ("zk rm /zk/b/app/config; zk acl set world:anyone:cdrwa /zk/b/app/dir", 0, ""),
+            ("zk undo $(cat id) --yes", code, ""),
+            ("zk cat /zk/b/app/config", 1, "no such node"),
+            ("zk cat /zk/b/app/dir/leaf", 0, ""),
+        ]);
+    }
 }

@@ -16,7 +16,7 @@ use zkcells_change::Fingerprint;
 use zkcells_change::executor::{Approval, Proposal};
 use zkcells_change::journal::{Change, ChangeId, Ending, Header, Journal, Kind, Listed, Tree};
 use zkcells_change::rollout::{
-    Edit, Plan, Reversal, Rollback, Rollout, RolloutEvent, Unsupervised,
+    Edit, Plan, Reversal, Reverts, Rollback, Rollout, RolloutEvent, Unsupervised,
 };
 use zkcells_change::rules::AclOrigin;
 use zkcells_data::inspect::item::Item;
@@ -49,7 +49,7 @@ of a move in two changes cannot be undone either; see zk mv --help.
 A node that is as before the change is skipped. A node that is as the change left it is
 reverted, even if another client has made the same write or delete. Any other node stays,
 and the exit code is then 3. Deleted nodes get their data, ACLs and sequence counters back.
-After an incomplete undo, the next one skips the cells that are finished.
+After an incomplete undo, the next one skips the nodes that are already reverted.
 --yes does not confirm an undo that could restore consumed nodes: a repeat after a
 complete rollback, or the undo of a move whose copies are partly gone. The latter exits
 with 3.
@@ -422,9 +422,18 @@ async fn undo_round(
 ) -> Result<ControlFlow<()>, Stop> {
     let id = listed.id;
     let (mut original, mut file) = journal.load(id)?;
+    // The repeat of a complete rollback is meant to do it again, and needs a review below.
+    if listed.ending == Some(Ending::RolledBack) {
+        original.rollout.forget_reverted();
+    }
+    let reverted = original.rollout.reverted_edits();
+    if reverted > 0 && !rollback.has_written {
+        let edits = counted(reverted, "edit");
+        print_message(format!("skipping {edits} that an earlier rollback has reverted"));
+    }
     let conn = identity::connect(context, &original);
     let pins = pin_trees(context, &*conn, &mut original, args).await?;
-    let Reversal { plan, mut unreverted, unreachable, whole_cells, lacks_created_node, .. } =
+    let Reversal { plan, mut unreverted, unreachable, reverts, lacks_created_node, .. } =
         original.rollout.reversal(&*conn).await;
     // An I/O error is a problem of this machine, not an outage that `--partial` may skip.
     if let Some(io_error) = unreachable.iter().find(|err| err.kind() == ErrorKind::Io) {
@@ -479,7 +488,9 @@ async fn undo_round(
             view.notes
                 .push(format!("reverts {}", counted(plan.unconfirmed_nodes(), "unconfirmed edit")));
         }
-        let is_repeated = original.rollout.is_rolling_back();
+        // A rollback that was killed has not recorded what it has reverted.
+        let is_repeated =
+            original.rollout.is_rolling_back() && (reverted == 0 || listed.ending.is_none());
         view.notes.extend((is_repeated && !plan.is_empty()).then(|| REPEAT_NOTE.into()));
         view.notes.extend(restores_consumed.then(|| COPY_GONE_NOTE.into()));
         view.notes.extend((is_only_delete && !plan.is_empty()).then(|| ORIGINALS_NOTE.into()));
@@ -506,12 +517,11 @@ async fn undo_round(
     } else if asks_if_empty && !args.confirm.yes {
         prompt::confirm_plan("roll this change back?", yes_advice.as_deref()).await?;
     }
-    let total_cells = original.rollout.plan().cells().len();
     drop(original);
     file.add_event(&RolloutEvent::RollingBack);
     let mut note_finished = |undo: &Rollout| {
-        let finished = whole_cells.iter().filter(|(_, cell)| undo.has_applied_all_of(cell));
-        file.add_rolled_back(&Vec::from_iter(finished.map(|(at, _)| *at)), total_cells);
+        // Without these events, a repeat looks at all nodes again, and says so.
+        Reverts::events(&reverts, undo).iter().flatten().for_each(|event| file.add_event(event));
     };
     // A repeat that does not succeed leaves the change as undone as it was.
     let earlier_ending = listed.ending.filter(|_| is_undone(listed));
