@@ -116,6 +116,40 @@ async fn the_file_is_kept_after_the_wiped_cell_has_caught_up() {
         for _ in 0..10 {
             zk(&work, "after", "set /zk/a/app/old/a 1", 0);
         }
-        assert!(zk(&work, "after", &command, 3).contains("lower zxid"));
+        assert!(zk(&work, "after", &command, 3).contains("has only newer ones"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_file_is_kept_if_the_saved_nodes_were_all_created_again() {
+    let drop_comment =
+        "import zipfile\nwith zipfile.ZipFile('all.zip', 'a') as it: it.comment = b''";
+    for ((command, _), is_of_earlier_release) in
+        [(COMMANDS[0], false), (COMMANDS[1], false), (COMMANDS[1], true)]
+    {
+        let command = command.replace("PATH", "/zk/a/app");
+        let work = Workdir::new("{}");
+        let [before, after] = [server("{}").await, server("{}").await];
+        configure(&work, "before", &[&before]);
+        configure(&work, "after", &[&after]);
+        zk(&work, "before", "create -p /zk/a/app/a 1", 0);
+        zk(&work, "before", &command, 0);
+        if is_of_earlier_release {
+            let mut python = std::process::Command::new("python3");
+            assert!(
+                python
+                    .args(["-c", drop_comment])
+                    .current_dir(&work.dir)
+                    .status()
+                    .unwrap()
+                    .success()
+            );
+        }
+        // The new cell passes the saved zxid first.
+        for n in 0..5 {
+            zk(&work, "after", &format!("create /zk/a/other{n}"), 0);
+        }
+        zk(&work, "after", "create -p /zk/a/app/lock x", 0);
+        assert!(zk(&work, "after", &command, 3).contains("has lost all saved"));
     }
 }

@@ -45,7 +45,7 @@ An existing file is replaced only by a complete and consistent backup. If a subt
 cannot be read, a cell has no root node, the tree is too busy, or the servers are
 older than 3.6, the file is marked as partial or inconsistent, and the exit code is 3.
 If FILE already exists, such a backup is written to FILE.partial. So is the backup of a
-cell that has lost all subtrees of FILE, or has a lower zxid; move FILE away to accept that.
+cell that has lost all nodes of FILE, or has a lower zxid; move FILE away to accept that.
 
 The tree is first copied to a temporary file in $TMPDIR.")]
 pub(crate) struct BackupArgs {
@@ -166,9 +166,13 @@ pub(super) async fn run(context: &mut Context, args: BackupArgs) -> Result<(), S
     let progress = Progress::new("nodes saved");
     let mut ephemerals = 0_usize;
     progress.add_total(cut.nodes());
+    let mut histories = Histories::default();
     let saved = archive::backup(&cut, &output.file, options, |entry| match entry {
         Ok(entry) if entry.stat.is_ephemeral() => ephemerals += 1,
-        Ok(_) => progress.add(1),
+        Ok(entry) => {
+            histories.add(entry);
+            progress.add(1);
+        }
         Err(err) => {
             context.count_difference();
             context.print(err.clone());
@@ -195,7 +199,12 @@ pub(super) async fn run(context: &mut Context, args: BackupArgs) -> Result<(), S
         Some(file) => last_backup(file).await,
         None => None,
     };
-    let archive = NewArchive { noun: "backup", patterns: &patterns, scope: source.scope() };
+    let archive = NewArchive {
+        noun: "backup",
+        patterns: &patterns,
+        scope: source.scope(),
+        histories: &histories,
+    };
     archive.finish(context, output, last).await?;
     let state = match (is_partial, &problem) {
         (false, None) => "backup",
@@ -224,5 +233,5 @@ async fn last_backup(file: &Path) -> Option<LastArchive> {
     while let Some(entry) = entries.next().await {
         entry.iter().for_each(|entry| histories.add(entry));
     }
-    Some(LastArchive { paths, histories: histories.into_vec() })
+    Some(LastArchive { paths, histories: histories.to_vec(), written: None })
 }

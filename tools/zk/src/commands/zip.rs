@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use futures::StreamExt as _;
 use futures::future::join_all;
@@ -55,7 +56,7 @@ comment that zk unzip checks.
 
 An existing file is replaced only by a complete archive. If you may not read a subtree,
 the exit code is 3; if FILE already exists, the rest is written to FILE.partial. So is the
-archive of a cell that has lost all subtrees of FILE, or has a lower zxid; move FILE away
+archive of a cell that has lost all nodes of FILE, or has a lower zxid; move FILE away
 to accept that.")]
 pub(crate) struct ZipArgs {
     #[command(flatten)]
@@ -170,25 +171,29 @@ pub(super) async fn zip(context: &mut Context, args: ZipArgs) -> Result<(), Stop
                    with nothing to save below it; zk backup also saves empty nodes";
         return Err(output.error(io::Error::other(why)).into());
     }
-    let finished = add_comment(&mut archive, histories, context.exit_code() != 0)
+    let finished = add_comment(&mut archive, &histories, context.exit_code() != 0)
         .and_then(|()| archive.finish())
         .map_err(io::Error::from);
     finished.and_then(|mut file| file.flush()).map_err(|err| output.error(err))?;
     let last = output.replaced().and_then(last_zip);
-    let archive = NewArchive { noun: "archive", patterns: &patterns, scope: source.scope() };
+    let archive = NewArchive {
+        noun: "archive",
+        patterns: &patterns,
+        scope: source.scope(),
+        histories: &histories,
+    };
     archive.finish(context, output, last).await?;
     context.out.item(|| Item::default().with("nodes", progress.count()))
 }
 
 /// Records whether `archive` is partial, and the [`History`] of each cell, in a comment such as
-/// `{"zkcells":{"partial":false,"zxids":[[["/zk/nyc/app/a",9],["/zk/nyc/app",1798000000000]]]}}`.
+/// `{"zkcells":{"partial":false,"zxids":[{"path":"/zk/nyc/a","zxid":9,"created":[1798000000000,1798000000007]}]}}`.
 fn add_comment(
     archive: &mut ZipWriter<BufWriter<&File>>,
-    histories: Histories,
+    histories: &Histories,
     is_partial: bool,
 ) -> ZipResult<()> {
-    let mut zxids =
-        Vec::from_iter(histories.into_vec().into_iter().map(|it| (it.newest, it.first)));
+    let mut zxids = histories.to_vec();
     loop {
         let comment = json!({ "zkcells": { "partial": is_partial, "zxids": zxids } }).to_string();
         if comment.len() <= usize::from(u16::MAX) {
@@ -209,10 +214,11 @@ fn comment_field(archive: &ZipArchive<BufReader<File>>, name: &str) -> Value {
 fn last_zip(file: &Path) -> Option<LastArchive> {
     let archive = ZipArchive::new(BufReader::new(File::open(file).ok()?)).ok()?;
     let paths = archive.file_names().filter_map(|name| ZkPath::new(&*name.ok()?).ok()).collect();
-    let zxids: Vec<_> =
+    let histories: Vec<History> =
         serde_json::from_value(comment_field(&archive, "zxids")).unwrap_or_default();
-    let histories = zxids.into_iter().map(|(newest, first)| History { newest, first }).collect();
-    Some(LastArchive { paths, histories })
+    let age = file.metadata().ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok();
+    let written = age.and_then(|it| it.as_millis().try_into().ok());
+    Some(LastArchive { paths, histories, written })
 }
 
 /// Fails if the archive in `file`, whose central directory begins at `start`, has two files with one name.

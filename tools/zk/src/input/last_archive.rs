@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::try_join_all;
+use serde::{Deserialize, Serialize};
 use zkcells::internal::tree::Scope;
 use zkcells::tree::Entry;
 use zkcells::wildcard::Pattern;
@@ -16,13 +17,15 @@ use crate::context::Context;
 use crate::term::names::display_name;
 use crate::term::output::print_message;
 
-/// Two saved nodes of a cell, which show later whether the cell still has that history.
-#[derive(Clone)]
+/// What the saved nodes of one cell show about its history.
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct History {
-    /// The node that has changed last, and the zxid of that change.
-    pub(crate) newest: (ZkPath, i64),
-    /// The first node, and its `ctime`.
-    pub(crate) first: (ZkPath, i64),
+    /// The node that has changed last.
+    path: ZkPath,
+    /// The zxid of that change.
+    zxid: i64,
+    /// The earliest and the latest `ctime`.
+    created: (i64, i64),
 }
 
 /// The history of each cell of an archive.
@@ -36,23 +39,24 @@ impl Histories {
         if zxid == 0 {
             return;
         }
-        let newest = (path.clone(), zxid);
-        let first = (path.clone(), stat.ctime);
-        let Some(known) = self.0.get_mut(cell_of(path.as_str())) else {
-            self.0.insert(cell_of(path.as_str()).into(), History { newest, first });
-            return;
-        };
-        if known.newest.1 < zxid {
-            known.newest = newest;
+        let cell = cell_of(path.as_str());
+        if !self.0.contains_key(cell) {
+            self.0
+                .insert(cell.into(), History { path: path.clone(), zxid, created: (i64::MAX, 0) });
         }
-        // The top of every ensemble has the same `ctime`.
-        if known.first.1 == 0 {
-            known.first = first;
+        let Some(known) = self.0.get_mut(cell) else { return };
+        if known.zxid < zxid {
+            known.path = path.clone();
+            known.zxid = zxid;
+        }
+        // Every ensemble has its root and `/zookeeper` from the start, so they survive a wipe.
+        if stat.ctime > 0 {
+            known.created = (known.created.0.min(stat.ctime), known.created.1.max(stat.ctime));
         }
     }
 
-    pub(crate) fn into_vec(self) -> Vec<History> {
-        self.0.into_values().collect()
+    pub(crate) fn to_vec(&self) -> Vec<History> {
+        self.0.values().cloned().collect()
     }
 }
 
@@ -61,6 +65,16 @@ pub(crate) struct LastArchive {
     /// Its roots, or all its nodes.
     pub(crate) paths: Vec<ZkPath>,
     pub(crate) histories: Vec<History>,
+    /// When it was written, in milliseconds since 1970. That stands in for the histories in a file without them.
+    pub(crate) written: Option<i64>,
+}
+
+impl LastArchive {
+    /// Returns a time by which all its nodes in `cell` had been created.
+    fn created_by(&self, cell: &str) -> Option<i64> {
+        let history = self.histories.iter().find(|it| cell_of(it.path.as_str()) == cell);
+        history.map(|it| it.created.1).or(self.written).filter(|time| *time > 0)
+    }
 }
 
 /// What is being saved now.
@@ -71,6 +85,7 @@ pub(crate) struct NewArchive<'a> {
     pub(crate) patterns: &'a [Pattern],
     /// Their matches.
     pub(crate) scope: &'a Scope,
+    pub(crate) histories: &'a Histories,
 }
 
 impl NewArchive<'_> {
@@ -104,26 +119,38 @@ impl NewArchive<'_> {
         let is_selected = |path: &&ZkPath| {
             lineage(path).any(|it| self.patterns.iter().any(|pattern| pattern.matches(&it)))
         };
-        let mut seen: BTreeSet<&str> =
+        let with_roots: BTreeSet<&str> =
             last.paths.iter().filter(is_saved_again).map(|it| cell_of(it.as_str())).collect();
+        let mut seen = BTreeSet::new();
         for path in last.paths.iter().filter(is_selected) {
+            let cell = cell_of(path.as_str());
             // A cell that is no longer configured has no root.
-            if seen.insert(cell_of(path.as_str())) && has_cell(conn, path).await? {
+            if seen.insert(cell) && !with_roots.contains(cell) && has_cell(conn, path).await? {
                 return Ok(Some((path, "its cell has lost all saved subtrees")));
             }
         }
         let cells: BTreeSet<&str> = roots.iter().map(|it| cell_of(it.as_str())).collect();
         let is_in_selected_cell =
             |path: &ZkPath| cells.contains(cell_of(path.as_str())) || is_saved_again(&path);
-        let histories = last.histories.iter().filter(|it| is_in_selected_cell(&it.first.0));
-        let checks = histories.map(async |history| {
-            let path = &history.first.0;
-            let is_lost = (!history.is_reached(conn).await? || history.is_repeated(conn).await?)
-                && has_cell(conn, path).await?;
-            Ok::<_, Error>(is_lost.then_some(path))
+        let histories = last.histories.iter().filter(|it| is_in_selected_cell(&it.path));
+        let checks = histories.clone().map(async |history| {
+            let is_lost = !history.is_reached(conn).await? && has_cell(conn, &history.path).await?;
+            Ok::<_, Error>(is_lost.then_some(&history.path))
         });
-        let lost = try_join_all(Vec::from_iter(checks)).await?.into_iter().flatten().next();
-        Ok(lost.map(|path| (path, "it has a lower zxid than in the existing file")))
+        if let Some(path) = try_join_all(Vec::from_iter(checks)).await?.into_iter().flatten().next()
+        {
+            return Ok(Some((path, "it has a lower zxid than in the existing file")));
+        }
+        // A wiped cell may have passed the saved zxid, but it cannot have a node from before the wipe.
+        let is_all_new = |path: &&ZkPath| {
+            let cell = cell_of(path.as_str());
+            let times = self.histories.0.get(cell).zip(last.created_by(cell));
+            times.is_some_and(|(now, saved)| now.created.0 > saved)
+        };
+        let mut saved =
+            last.paths.iter().chain(histories.map(|it| &it.path)).filter(is_saved_again);
+        let lost = saved.find(is_all_new);
+        Ok(lost.map(|path| (path, "its cell has lost all saved nodes, and has only newer ones")))
     }
 }
 
@@ -152,33 +179,16 @@ impl History {
     /// Whether the cell shows the last saved change, or a later one. If its node was deleted since, the nearest ancestor
     /// shows that.
     async fn is_reached(&self, conn: &dyn Conn) -> Result<bool, Error> {
-        let (path, zxid) = &self.newest;
-        for path in lineage(path) {
+        for path in lineage(&self.path) {
             match conn.exists(path).await {
-                Ok(Some(stat)) => return Ok(last_change(&stat) >= *zxid),
+                Ok(Some(stat)) => return Ok(last_change(&stat) >= self.zxid),
                 Ok(None) => {}
-                Err(err) if is_no_evidence(&err) => break,
+                Err(err) if matches!(err.kind(), ErrorKind::NoAuth | ErrorKind::UnknownCell) => {
+                    break;
+                }
                 Err(err) => return Err(err),
             }
         }
         Ok(true)
     }
-
-    /// Whether the first node was created again at a zxid that the archive already has. That still shows a wipe after the
-    /// cell has caught up.
-    async fn is_repeated(&self, conn: &dyn Conn) -> Result<bool, Error> {
-        let (path, ctime) = &self.first;
-        // With `--offline`, the ancestors that a backup lacks have the zxid 0.
-        let saved_zxids = 1..=self.newest.1;
-        match conn.exists(path).await {
-            Err(err) if is_no_evidence(&err) => Ok(false),
-            stat => {
-                Ok(stat?.is_some_and(|it| it.ctime != *ctime && saved_zxids.contains(&it.czxid)))
-            }
-        }
-    }
-}
-
-fn is_no_evidence(err: &Error) -> bool {
-    matches!(err.kind(), ErrorKind::NoAuth | ErrorKind::UnknownCell)
 }
