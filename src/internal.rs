@@ -72,14 +72,14 @@ pub mod telemetry {
 /// The library itself needs each of them, so they cannot move to the tools, and a copy could drift apart from them.
 pub mod tree {
     // Plans must create parents, detect another ensemble and report failed writes as `create_all` and `remove_all` do.
-    pub use crate::tree::ancestors::{check_new_levels, parent_options};
+    pub use crate::tree::ancestors::{MissingAncestors, check_new_levels, parent_options};
     pub use crate::tree::batch::attribute_error;
     pub use crate::tree::lost_write::repeat_if_lost;
     pub use crate::tree::pin::{Recognition, TreeIdentity, TreePin};
 
     // Backups take the same consistent cut as mirrors, and explain its failure in the same words. It is correct only if
     // its caller follows a protocol.
-    pub use crate::tree::cut::{INTERRUPTED, Tracker, some_of};
+    pub use crate::tree::cut::{INTERRUPTED, NODES_PER_REQUEST, Tracker, some_of};
 
     // The merge behind `diff`, which the tools also feed from files.
     pub use crate::tree::diff::{ComparedTree, difference, pairs};
@@ -89,10 +89,10 @@ pub mod tree {
     pub use crate::tree::follow::{Rewatch, WatchConsumer, follow};
 
     // Bulk reads on a borrowed connection. Their sizes and scheduling are tuned to the engine, and change with it.
-    pub use crate::tree::read::{
-        BatchReader, NODES_PER_REQUEST, NODES_PER_ROUND_TRIP, Window, read_batch, read_sized,
+    pub use crate::tree::read::{BatchReader, read_batch};
+    pub use crate::tree::scan::{
+        ScanFilter, concat_scans, read_entries, read_sized, scan_all, scan_filtered,
     };
-    pub use crate::tree::scan::{ScanFilter, concat_scans, read_entries, scan_all, scan_filtered};
 
     // Heuristics that recognize cells and the nodes of servers. Mirrors, diffs and backups must agree on them.
     pub use crate::tree::topology::{CellList, Reserved, looks_virtual};

@@ -197,7 +197,8 @@ impl<C: Conn + ?Sized> ChangeAttempt<'_, C> {
 
     async fn sync_and_get(&self) -> Result<Option<Node>> {
         // The caller may rely on a node that it would otherwise have created.
-        let sync = Request { directory: DirectoryIntent::Keep, ..self.request(Op::Sync) };
+        let sync =
+            self.request(Op::Sync).with(|new| new.ownership.directory = DirectoryIntent::Keep);
         self.conn.call(sync).await.map_err(|err| err.with_op(OPERATION))?;
         self.get().await
     }

@@ -140,13 +140,13 @@ mod tests {
         let (sender, sent) = std::sync::mpsc::channel();
         let inner = Intercept::new(Arc::new(MemoryConn::new())).on(move |request| {
             sender
-                .send((request.path.to_string(), request.scheduling == Scheduling::Scan))
+                .send((request.path.to_string(), request.bulk.scheduling == Scheduling::Scan))
                 .unwrap();
             None
         });
         let read = Request::new(Op::Acl, ZkPath::new("/b").unwrap());
-        let _reply =
-            MountedConn::new(inner, "/a").call(Request { scheduling: Scheduling::Scan, ..read });
+        let _reply = MountedConn::new(inner, "/a")
+            .call(read.with(|new| new.bulk.scheduling = Scheduling::Scan));
         let sent: Vec<_> = sent.try_iter().collect();
         assert_eq!(sent, [("/a/b".to_string(), true), ("/a".to_string(), false)]);
     }

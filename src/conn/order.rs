@@ -20,9 +20,9 @@ impl WriteOrder {
             return send(request);
         }
         // A request can pass through nested connections. The outermost one assigns the turn, and finishes it.
-        let is_first_connection = request.turn.is_none();
-        let caller = request.caller;
-        let turn = request.turn.get_or_insert_with(|| self.next_turn(caller)).clone();
+        let is_first_connection = request.order.turn.is_none();
+        let caller = request.order.caller;
+        let turn = request.order.turn.get_or_insert_with(|| self.next_turn(caller)).clone();
         let reply = send(request);
         reply.peek().inspect(|result| stop_later_writes_if_lost(&turn, result));
         if !is_first_connection {

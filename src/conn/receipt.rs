@@ -259,7 +259,7 @@ impl<'a> Receipt<'a> {
     }
 
     fn call(&self, request: Request) -> Pending<Reply> {
-        let request = Request { pin: self.pin.clone(), ..request };
+        let request = request.with(|new| new.route.pin = self.pin.clone());
         (self.send)(request.with_chosen_deadline(self.limit).reorderable())
     }
 

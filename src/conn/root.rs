@@ -98,14 +98,16 @@ impl Root {
         let is_write = request.op.is_write();
         let mut exists = request.subrequest(Op::Exists(LeaveWatch::No), self.path.clone());
         // Other tasks wait for this probe, so it must not queue behind a scan.
-        exists.scheduling = Scheduling::Single;
+        exists.bulk.scheduling = Scheduling::Single;
         // A probe is kept, and its span would keep that of the caller open.
         exists.needs_span = false;
         let reply = send(conn, request);
         let send_probe = || {
             let provenance = Provenance::default();
-            let found =
-                send(conn, Request { provenance: Some(provenance.clone()), ..exists.clone() });
+            let found = send(
+                conn,
+                exists.clone().with(|new| new.route.provenance = Some(provenance.clone())),
+            );
             self.set_probe(async move { shows_node(found.await).unwrap_or(false) }, provenance)
         };
         let probe = self.current_probe().unwrap_or_else(send_probe);
@@ -144,9 +146,9 @@ impl Root {
             return reply;
         }
         let provenance = Provenance::default();
-        let mut exists = Request { provenance: Some(provenance.clone()), ..exists };
+        let mut exists = exists.with(|new| new.route.provenance = Some(provenance.clone()));
         // The caller of a scan may have paused since the reply.
-        if exists.has_timeout_per_reply && exists.deadline().is_past() {
+        if exists.bulk.has_timeout_per_reply && exists.deadline().is_past() {
             exists = exists.with_timeout(DEFAULT_TIMEOUT);
         }
         let found = match &self.kind {
@@ -251,7 +253,7 @@ impl Root {
         let send_create = |path| send(request.subrequest(create.clone(), path));
         let ancestors: Vec<_> = paths.into_iter().rev().map(send_create).collect();
         // A mount of this root may have attached a provenance already, which must be kept.
-        let provenance = request.provenance.get_or_insert_default().clone();
+        let provenance = request.route.provenance.get_or_insert_default().clone();
         let reply = send(request);
         let root = self.clone();
         Pending::new(async move {

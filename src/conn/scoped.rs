@@ -241,23 +241,24 @@ impl<C: Conn> Conn for ScopedConn<C> {
             request = request.reorderable();
         }
         if self.has_bulk_reads
-            && request.scheduling == Scheduling::Single
+            && request.bulk.scheduling == Scheduling::Single
             && request.op.is_plain_read()
-            && request.batching == Batching::Paced
+            && request.bulk.batching == Batching::Paced
         {
-            request.scheduling = Scheduling::Short;
+            request.bulk.scheduling = Scheduling::Short;
         }
         if request.delete_if_abandoned {
-            request.cleanup = request.cleanup.or_else(|| self.cleanup.clone());
+            request.ownership.cleanup = request.ownership.cleanup.or_else(|| self.cleanup.clone());
         }
-        if self.directory_use.is_some() && !matches!(request.directory, DirectoryIntent::Create(_))
+        if self.directory_use.is_some()
+            && !matches!(request.ownership.directory, DirectoryIntent::Create(_))
         {
-            request.directory = DirectoryIntent::Recipe;
+            request.ownership.directory = DirectoryIntent::Recipe;
         }
-        request.is_idempotent |= self.is_idempotent;
-        request.fails_fast |= self.fails_fast;
-        request.is_release |= self.is_release;
-        request.lease = request.lease.or_else(|| self.lease.clone());
+        request.order.is_idempotent |= self.is_idempotent;
+        request.bulk.fails_fast |= self.fails_fast;
+        request.order.is_release |= self.is_release;
+        request.order.lease = request.order.lease.or_else(|| self.lease.clone());
         request.session = self.session.or(request.session);
         self.inner.call(request)
     }

@@ -17,7 +17,7 @@ use crate::model::{
     if_exists,
 };
 use crate::tree::cut::Value;
-use crate::tree::read::{Window, read_batch};
+use crate::tree::read::{BatchReader, call_short};
 use crate::tree::scan::Entry;
 use crate::tree::walk;
 
@@ -253,28 +253,21 @@ impl Planner<'_> {
         &self,
         nodes: &[(ZkPath, &Entry)],
     ) -> Result<BTreeMap<ZkPath, Result<DataComparison>>> {
-        let mut batches = Vec::new();
-        for batch in nodes.chunks(Window::DATA.reads) {
-            batches.push(async move {
-                let reads = batch.iter().map(|(copy, _)| Read::Get(copy.clone())).collect();
-                // Unlike a `BatchReader`, this does not queue the few reads of a usual round behind a comparison.
-                (batch, read_batch(&self.trees.target, reads).await)
-            });
-        }
-        let mut batches = stream::iter(batches).buffer_unordered(Window::DATA.batches).boxed();
+        // The few reads of a usual round must not queue behind a comparison.
+        let send = |request| call_short(&self.trees.target, request);
+        let mut reader = BatchReader::new(nodes.iter().map(|(copy, _)| Read::Get(copy.clone())));
         let mut comparisons = BTreeMap::new();
-        while let Some((batch, replies)) = batches.next().await {
-            for ((copy, source), reply) in batch.iter().zip(replies?) {
-                let comparison = match reply {
-                    // Each further batch would cost another timeout.
-                    Err(err) if err.is_unavailable() => return Err(err),
-                    Ok(ReadReply::Node(old)) if old.data == source.data => {
-                        Ok(DataComparison::EqualAt(old.stat.mzxid))
-                    }
-                    reply => reply.map(|_| DataComparison::Different),
-                };
-                comparisons.insert(copy.clone(), comparison);
-            }
+        for (_, source) in nodes {
+            let Some((copy, reply)) = reader.next_via(&send).await else { break };
+            let comparison = match reply {
+                // Each further batch would cost another timeout.
+                Err(err) if err.is_unavailable() => return Err(err),
+                Ok(ReadReply::Node(old)) if old.data == source.data => {
+                    Ok(DataComparison::EqualAt(old.stat.mzxid))
+                }
+                reply => reply.map(|_| DataComparison::Different),
+            };
+            comparisons.insert(copy, comparison);
         }
         Ok(comparisons)
     }

@@ -75,10 +75,10 @@ pub(crate) struct Rules {
 impl CallKind {
     /// Derives the kind of `request`. Only a connection can add a `Detected` release.
     pub(crate) fn of(request: &Request) -> CallKind {
-        let is_safe_to_repeat = request.is_idempotent && !request.delete_if_abandoned;
-        let class = match (request.op.is_write(), request.is_reorderable) {
+        let is_safe_to_repeat = request.order.is_idempotent && !request.delete_if_abandoned;
+        let class = match (request.op.is_write(), request.order.is_reorderable) {
             (false, true) => Class::ReorderableRead,
-            (false, false) if request.is_idempotent => Class::IdempotentRead,
+            (false, false) if request.order.is_idempotent => Class::IdempotentRead,
             (false, false) => Class::Read,
             (true, true) if request.only_checks() => Class::ReorderableRead,
             (true, true) if request.session.is_some() && request.op.creates_ephemeral() => {
@@ -90,7 +90,7 @@ impl CallKind {
             (true, false) if is_safe_to_repeat => Class::IdempotentWrite,
             (true, false) => Class::Write,
         };
-        CallKind { class, release: request.is_release.then_some(Release::Declared) }
+        CallKind { class, release: request.order.is_release.then_some(Release::Declared) }
     }
 
     #[rustfmt::skip]

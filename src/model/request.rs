@@ -3,8 +3,6 @@
 //! Implementations of `Conn` handle these types. Applications use the methods of `ConnExt` instead.
 
 use std::fmt;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicIsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,20 +12,17 @@ pub(crate) use super::limits::largest_request;
 pub use super::multi::{Multi, MultiOp, MultiReply};
 
 use super::auth::Identity;
-use super::directory_use::DirectoryIntent;
 use super::error::{Error, ErrorKind, Result};
 use super::lease::Lease;
 use super::moment::{DEFAULT_TIMEOUT, IntoDeadline, Moment};
 use super::node::{Acl, Children, CreateOptions, Node, Stat, Version};
 use super::origin::{Origin, is_own_task};
 use super::path::{IntoPath, Rebase, ZkPath};
-use super::provenance::{BindingPin, Provenance};
+use super::provenance::BindingPin;
+use super::request_parts::{Batching, Bulk, NodeSize, Ordering, Ownership, Route, Scheduling};
 use super::session::Session;
 use super::watch::{TreeWatch, Watch, WatchKind};
-use super::write_order::{Caller, WriteTurn};
-
-/// A value whose drop shows that some nodes are deleted.
-pub(crate) type Cleanup = Arc<dyn fmt::Debug + Send + Sync>;
+use super::write_order::WriteTurn;
 
 /// One operation on one path, with a deadline for the reply.
 ///
@@ -47,106 +42,13 @@ pub struct Request {
     /// Whether its ephemeral nodes are deleted if the caller does not claim the reply. Then the reply is
     /// [`Reply::Unclaimed`].
     pub delete_if_abandoned: bool,
-    /// Kept until the nodes of an abandoned request are deleted, or known not to exist.
-    pub(crate) cleanup: Option<Cleanup>,
-    pub(crate) directory: DirectoryIntent,
-    /// How many operations at the start of a multi may be applied twice.
-    ///
-    /// If their replies are lost, they are reported as `Checked`.
-    pub(crate) retryable_prefix: usize,
-    pub(crate) batching: Batching,
-    /// Whether the timeout of this read starts again whenever replies arrive on its connection.
-    pub(crate) has_timeout_per_reply: bool,
-    /// Whether this read fails before its deadline, once the servers have refused connections for `GIVE_UP_AFTER`.
-    pub(crate) fails_fast: bool,
-    pub(crate) scheduling: Scheduling,
-    /// The size of the reply for each node that it reads, if the caller has seen their stats.
-    pub(crate) node_size: Option<SizeEstimate>,
-    /// The most names that its lists may have beyond `node_size`, together with all requests that share this value.
-    pub(crate) unseen_names: Option<Arc<usize>>,
-    pub(crate) allowance: Option<Allowance>,
-    /// Whether other reads of its scan are in flight. Even a short one is then paced, or many could fill the link.
-    pub(crate) is_pipelined: bool,
-    /// Set if the reply will be remembered for as long as requests take the same route.
-    pub(crate) provenance: Option<Provenance>,
-    /// Set if it is a step of an operation that must not continue in another cell or root after the configuration is
-    /// reloaded. It bypasses caches, and read servers refuse it. So do read-only sessions, except for `Op::Session`.
-    pub(crate) pin: Option<BindingPin>,
-    /// Whether it is independent of the requests before and after it. `CallKind` combines this and the next flags.
-    pub(crate) is_reorderable: bool,
-    /// Whether its caller has declared it safe to repeat.
-    pub(crate) is_idempotent: bool,
-    /// Whether it deletes the node of a guard, or lists the nodes that a closed cell must delete.
-    pub(crate) is_release: bool,
+    pub(crate) order: Ordering,
+    pub(crate) bulk: Bulk,
+    pub(crate) ownership: Ownership,
+    pub(crate) route: Route,
     /// Cleared by the first connection that makes a span for it, and for a request that may outlive its call.
     pub(crate) needs_span: bool,
-    /// The lease under which this write is made. Once that is [lost](Lease::lapse), the write is not sent again.
-    pub(crate) lease: Option<Arc<Lease>>,
-    pub(crate) caller: Caller,
     pub(crate) origin: Origin,
-    /// The position of a write among the writes of its cell. The first connection of that cell assigns it.
-    pub(crate) turn: Option<WriteTurn>,
-}
-
-/// How a request waits to be sent. All but single calls are *bulk reads*, whose replies are bounded in bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Scheduling {
-    /// In the session's FIFO.
-    Single,
-    /// One of a few reads of the library, such as the update of a view. It does not queue behind scans.
-    Short,
-    /// One of many reads. They adapt to the speed of the network.
-    Scan,
-}
-
-/// How the reads of an [`Op::ReadMany`] in one cell become requests to a server. Caches serve only paced reads.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Batching {
-    /// In short batches, whose replies the connection bounds.
-    Paced,
-    /// In the longest batches that the server accepts, because the caller knows that the replies are small.
-    AtOnce,
-    /// In one request, so that all show the same moment. It fails if it exceeds the server's limits.
-    Atomic,
-}
-
-/// How many bytes some reads may still receive together. Once it is spent, their unsent ones fail with `TooLarge`.
-///
-/// The connection keeps the count, because replies also arrive while their reader is not polled.
-#[derive(Clone, Debug)]
-pub(crate) struct Allowance {
-    left: Arc<AtomicIsize>,
-    total: isize,
-}
-
-impl Allowance {
-    pub(crate) fn new(bytes: usize) -> Self {
-        let total = bytes.cast_signed();
-        Allowance { left: Arc::new(total.into()), total }
-    }
-
-    pub(crate) fn spend(&self, bytes: usize) {
-        self.left.fetch_sub(bytes.cast_signed(), Ordering::Relaxed);
-    }
-
-    /// Returns `bytes` that no longer wait. A spent allowance stays spent, so that it explains the reads that failed.
-    pub(crate) fn refund(&self, bytes: usize) {
-        let add = |left: isize| (left > 0).then(|| self.total.min(left + bytes.cast_signed()));
-        // It fails only if the allowance is spent.
-        let _ = self.left.try_update(Ordering::Relaxed, Ordering::Relaxed, add);
-    }
-
-    pub(crate) fn is_spent(&self) -> bool {
-        self.left.load(Ordering::Relaxed) <= 0
-    }
-}
-
-/// The size of a reply, according to stats.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct SizeEstimate {
-    pub(crate) bytes: usize,
-    /// When the stats were read.
-    pub(crate) at: Moment,
 }
 
 /// The parts of a request's deadline.
@@ -235,8 +137,6 @@ pub enum Op {
     Ephemerals,
     /// Lists the identities of the session that serves the path.
     WhoAmI,
-    /// Counts all descendants of a node, to bound their lists. A connection may decline, as it does for a near server.
-    CountDescendants,
     /// Several reads, each with its own result.
     ReadMany(Vec<Read>),
     /// Several writes, applied together or not at all.
@@ -297,7 +197,6 @@ impl Op {
             Op::SetAcl { .. } => "set_acl",
             Op::Ephemerals => "ephemerals",
             Op::WhoAmI => "who_am_i",
-            Op::CountDescendants => "count_descendants",
             Op::ReadMany(_) => "read_many",
             Op::Multi(_) => "multi",
             Op::Sync => "sync",
@@ -363,6 +262,11 @@ impl Read {
         }
     }
 
+    /// The bytes that it transfers for a node of `size` in a multi-read, in which `exists` returns the data, too.
+    pub(crate) fn bytes_for(&self, size: NodeSize) -> usize {
+        if matches!(self, Read::Children(_)) { size.names } else { size.data }
+    }
+
     /// The same kind of read of another path.
     #[must_use]
     pub(crate) fn with_path(&self, path: ZkPath) -> Read {
@@ -410,6 +314,31 @@ pub enum ReadReply {
     Exists(Option<Stat>),
 }
 
+impl ReadReply {
+    /// The size of its data or its names.
+    pub(crate) fn bytes(&self) -> usize {
+        match self {
+            ReadReply::Node(node) => node.data.len(),
+            ReadReply::Children(names) => list_bytes(names),
+            ReadReply::Exists(_) => 0,
+        }
+    }
+
+    /// The bytes that a multi-read transfers for it, without the stat.
+    pub(crate) fn transferred_bytes(&self) -> usize {
+        match self {
+            ReadReply::Exists(Some(stat)) => stat.data_bytes(),
+            reply => reply.bytes(),
+        }
+    }
+}
+
+/// The bytes of `names` in a reply.
+pub(crate) fn list_bytes(names: &[String]) -> usize {
+    const LENGTH_PREFIX: usize = 4;
+    names.iter().map(|name| LENGTH_PREFIX + name.len()).sum()
+}
+
 /// The reply to a request. Each variant names the [`Op`] that it belongs to.
 #[derive(Debug)]
 #[non_exhaustive]
@@ -434,8 +363,6 @@ pub enum Reply {
     Paths(Vec<ZkPath>),
     /// Reply to [`Op::WhoAmI`], sorted.
     Identities(Vec<Identity>),
-    /// Reply to [`Op::CountDescendants`]; `None` if the connection has declined.
-    Count(Option<usize>),
     /// Reply to [`Op::ReadMany`], in the order of the reads.
     Many(Vec<Result<ReadReply>>),
     /// Reply to [`Op::Multi`], in the order of the operations.
@@ -511,58 +438,50 @@ impl Request {
             timing: Timing { deadline, is_default: true, limit: None },
             session: None,
             delete_if_abandoned: false,
-            cleanup: None,
-            directory: DirectoryIntent::default(),
-            retryable_prefix: 0,
-            batching: Batching::Paced,
-            has_timeout_per_reply: false,
-            fails_fast: false,
-            scheduling: Scheduling::Single,
-            node_size: None,
-            unseen_names: None,
-            allowance: None,
-            is_pipelined: false,
-            provenance: None,
-            pin: None,
-            is_reorderable: false,
-            is_idempotent: false,
-            is_release: false,
+            order: Ordering::of_current_task(),
+            bulk: Bulk::default(),
+            ownership: Ownership::default(),
+            route: Route::default(),
             needs_span: !is_own_task(),
-            lease: None,
-            caller: Caller::current(),
             origin: Origin::current(),
-            turn: None,
         }
     }
 
     /// A request that is part of this one: same caller, deadline, session and order.
     pub(crate) fn subrequest(&self, op: Op, path: ZkPath) -> Self {
+        let scheduling = if op.is_plain_read() { self.bulk.scheduling } else { Scheduling::Single };
+        let turn = self.order.turn.clone().filter(|_| op.is_write());
         Request {
-            scheduling: if op.is_plain_read() { self.scheduling } else { Scheduling::Single },
-            turn: self.turn.clone().filter(|_| op.is_write()),
-            lease: self.lease.clone(),
-            unseen_names: self.unseen_names.clone(),
-            allowance: self.allowance.clone(),
-            provenance: self.provenance.clone(),
-            pin: self.pin.clone(),
+            order: Ordering { turn, lease: self.order.lease.clone(), ..self.order },
+            bulk: Bulk { scheduling, batching: Batching::Paced, ..self.bulk },
+            ownership: Ownership::default(),
+            route: self.route.clone(),
             op,
             path,
             delete_if_abandoned: false,
-            cleanup: None,
-            directory: DirectoryIntent::default(),
-            retryable_prefix: 0,
-            batching: Batching::Paced,
             ..*self
         }
     }
 
+    /// Returns this request after `change`.
+    pub(crate) fn with(mut self, change: impl FnOnce(&mut Request)) -> Self {
+        change(&mut self);
+        self
+    }
+
     /// Makes this read one of the many requests of a scan.
     pub(crate) fn in_scan(self) -> Self {
-        Request { scheduling: Scheduling::Scan, has_timeout_per_reply: true, ..self }
+        let bulk = Bulk { scheduling: Scheduling::Scan, has_timeout_per_reply: true, ..self.bulk };
+        Request { bulk, ..self }
+    }
+
+    /// Makes this request bypass caches and read servers, because its reply decides what is written.
+    pub(crate) fn for_decision(self) -> Self {
+        self.pinned(&BindingPin::default())
     }
 
     pub(crate) fn pinned(self, pin: &BindingPin) -> Self {
-        Request { pin: Some(pin.clone()), ..self }
+        self.with(|new| new.route.pin = Some(pin.clone()))
     }
 
     /// Sets `acl` for created nodes without an ACL of their own.
@@ -623,7 +542,7 @@ impl Request {
 
     /// Whether this is a `read_many` that must reach its server as one request.
     pub fn is_atomic(&self) -> bool {
-        self.batching == Batching::Atomic
+        self.bulk.batching == Batching::Atomic
     }
 
     /// Replaces the default timeout by `wait`. A deadline that was chosen before stays.
@@ -644,7 +563,10 @@ impl Request {
     /// Declares that this request is independent of the requests before and after it.
     #[doc(hidden)] // For tools that borrow their connection, and so cannot use `ScopedConn::with_reordering`.
     pub fn reorderable(self) -> Self {
-        Request { is_reorderable: true, turn: None, ..self }
+        self.with(|new| {
+            new.order.is_reorderable = true;
+            new.order.turn = None;
+        })
     }
 
     /// Whether it at most replaces the data of nodes, whatever their versions.
@@ -668,14 +590,14 @@ impl Request {
 
     /// Stops the writes that are queued behind this request, if an error of this `kind` means that it is lost.
     pub(crate) fn report_failure(&self, kind: ErrorKind) {
-        if let Some(turn) = &self.turn {
+        if let Some(turn) = &self.order.turn {
             turn.failed(kind);
         }
     }
 
     /// Fails with `NotSent` if this write was queued behind a lost write.
     pub(crate) fn check_turn(&self) -> Result<()> {
-        if self.turn.as_ref().is_some_and(WriteTurn::is_stopped) {
+        if self.order.turn.as_ref().is_some_and(WriteTurn::is_stopped) {
             return Err(self.error(ErrorKind::NotSent).with_detail(WriteTurn::STOPPED));
         }
         Ok(())

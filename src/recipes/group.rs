@@ -373,7 +373,11 @@ impl Group {
         let resolved = wildcard::resolve::expand(&conn, &pattern).await;
         let mut members = Members::default();
         resolved.failed.into_iter().for_each(|failed| members.fail(failed.prefix, failed.error));
-        let entries = tree::get_all(&conn, &resolved.found).await;
+        let entries = tree::scan::read_entries(
+            &conn,
+            resolved.found.iter().cloned().map(Read::Get).collect(),
+        )
+        .await;
         let mut failed_dirs = HashSet::new();
         for (path, entry) in resolved.found.into_iter().zip(entries) {
             match entry {

@@ -1,12 +1,13 @@
 //! Finds the missing ancestors of a node, and derives their ACLs. All code that creates parents uses this.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 
-use super::read::{BatchReader, Window};
+use super::read::send_batch;
 use crate::conn::Conn;
 use crate::model::{
-    Acl, BindingPin, CreateOptions, Error, ErrorKind, MultiOp, Perms, Position, Read, ReadReply,
-    Request, Result, ZkPath,
+    Acl, CreateOptions, Error, ErrorKind, MultiOp, Perms, Position, Read, ReadReply, Result, ZkPath,
 };
 
 /// Returns the ancestors of `path`, from its parent upwards, without the root.
@@ -79,26 +80,66 @@ pub async fn check_new_levels(conn: &dyn Conn, path: &ZkPath) -> Result<()> {
     Err(Error::new("create", format!("{start}…"), ErrorKind::BadPath).with_detail(why))
 }
 
+/// The result of a search for the missing ancestors of some nodes.
+#[derive(Debug, Default)]
+pub struct MissingAncestors {
+    /// The ancestors that are known to be missing. Each sorts before its descendants.
+    pub paths: BTreeSet<ZkPath>,
+    /// The first failure that may hide another one.
+    pub error: Option<Error>,
+}
+
+impl MissingAncestors {
+    /// Checks up to 1,000 ancestors of each of `paths`, from its parent up to the first one that `is_known`.
+    ///
+    /// A failure above an existing ancestor is ignored, because this client may have no access there.
+    ///
+    /// # Cancel safety
+    ///
+    /// It only reads.
+    pub async fn find<'a>(
+        conn: &dyn Conn,
+        paths: impl IntoIterator<Item = &'a ZkPath>,
+        is_known: impl Fn(&ZkPath) -> bool,
+    ) -> Self {
+        let mut candidates = Vec::new();
+        let mut unique = BTreeSet::new();
+        for path in paths {
+            // The ancestors of an earlier candidate are candidates already.
+            let is_new = |ancestor: &ZkPath| !is_known(ancestor) && unique.insert(ancestor.clone());
+            candidates.extend(ancestors(path).take(MAX_NEW_LEVELS).take_while(is_new));
+        }
+        let found = match exist(conn, &candidates, "create").await {
+            Ok(found) => found,
+            Err(err) => return MissingAncestors { error: Some(err), ..Self::default() },
+        };
+        let mut missing = Self::default();
+        let mut existing: Option<ZkPath> = None;
+        for (path, exists) in candidates.into_iter().zip(found) {
+            match exists {
+                _ if existing.as_ref().is_some_and(|below| below.is_in(&path)) => {}
+                Ok(true) => existing = Some(path),
+                Ok(false) => drop(missing.paths.insert(path)),
+                Err(err) => missing.error = missing.error.or(Some(err)),
+            }
+        }
+        missing
+    }
+
+    /// Returns the paths from the top down, unless the search has failed.
+    pub(super) fn complete(self, operation: &'static str) -> Result<Vec<ZkPath>> {
+        self.error.map_or_else(|| Ok(Vec::from_iter(self.paths)), |err| Err(err.with_op(operation)))
+    }
+}
+
 /// Returns the missing ancestors of `path`, from the top down.
-///
-/// Ancestors above an existing ancestor are ignored, because this client may have no access to them.
 pub(super) async fn missing(
     conn: &dyn Conn,
     path: &ZkPath,
     operation: &'static str,
 ) -> Result<Vec<ZkPath>> {
     check_new_levels(conn, path).await.map_err(|err| err.with_op(operation))?;
-    let ancestors: Vec<ZkPath> = ancestors(path).take(MAX_NEW_LEVELS).collect();
-    let exists = exist(conn, &ancestors, operation).await?;
-    let mut missing = Vec::new();
-    for (path, exists) in ancestors.into_iter().zip(exists) {
-        if exists? {
-            break;
-        }
-        missing.push(path);
-    }
-    missing.reverse();
-    Ok(missing)
+    MissingAncestors::find(conn, [path], |_| false).await.complete(operation)
 }
 
 /// Returns for each of `paths` whether the node exists. A node that this client may not read counts as existing.
@@ -107,25 +148,14 @@ pub(super) async fn exist(
     paths: &[ZkPath],
     operation: &'static str,
 ) -> Result<Vec<Result<bool>>> {
-    let mut exists = Vec::with_capacity(paths.len());
     let reads = paths.iter().cloned().map(Read::Exists).collect();
-    // Several batches of writes call this at the same time.
-    // The replies decide what is written, so they bypass caches.
-    let pin = BindingPin::default();
-    let pinned = |request: Request| request.pinned(&pin);
-    let window = Window { batches: 1, ..Window::BULK };
-    let mut reader = BatchReader::new(conn, reads, window).adjusted(&pinned);
-    while let Some(batch) = reader.next().await {
-        for (path, reply) in
-            batch.paths.iter().zip(batch.replies.map_err(|err| err.with_op(operation))?)
-        {
-            exists.push(match reply {
-                Ok(ReadReply::Exists(stat)) => Ok(stat.is_some()),
-                Err(err) if err.kind() == ErrorKind::NoAuth => Ok(true),
-                Err(err) => Err(err.with_op(operation)),
-                Ok(_) => Err(Error::new(operation, path, ErrorKind::Unexpected)),
-            });
-        }
-    }
-    Ok(exists)
+    let replies = send_batch(&|request| conn.call(request.for_decision()), reads);
+    let replies = replies.await.map_err(|err| err.with_op(operation))?;
+    let exists = paths.iter().zip(replies).map(|(path, reply)| match reply {
+        Ok(ReadReply::Exists(stat)) => Ok(stat.is_some()),
+        Err(err) if err.kind() == ErrorKind::NoAuth => Ok(true),
+        Err(err) => Err(err.with_op(operation)),
+        Ok(_) => Err(Error::new(operation, path, ErrorKind::Unexpected)),
+    });
+    Ok(exists.collect())
 }

@@ -13,8 +13,8 @@ use super::{MAX_ATTEMPTS, ancestors, lost_write};
 use crate::conn::Conn;
 use crate::conn::root::cause_of_missing_parent;
 use crate::model::{
-    BindingPin, CreateOptions, DirectoryIntent, Error, ErrorKind, IntoPath, MultiOp, Op, Reply,
-    Request, Result, Stat, Version, ZkPath, create_path, null,
+    CreateOptions, DirectoryIntent, Error, ErrorKind, IntoPath, MultiOp, Op, Reply, Request,
+    Result, Stat, Version, ZkPath, create_path, null,
 };
 use crate::runtime::backoff;
 use crate::runtime::join::join_all;
@@ -213,8 +213,8 @@ async fn create_if_missing(
             return Ok(());
         }
         // A follower may show a node that is deleted.
-        let mut sync = Request::new(Op::Sync, path.clone()).pinned(&BindingPin::default());
-        sync.directory = DirectoryIntent::Keep;
+        let mut sync = Request::new(Op::Sync, path.clone()).for_decision();
+        sync.ownership.directory = DirectoryIntent::Keep;
         conn.call(sync.reorderable()).await.map_err(|err| err.with_op(ENSURE_PATH))?;
         is_synced.store(true, Ordering::Relaxed);
     }

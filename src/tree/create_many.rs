@@ -5,6 +5,7 @@ use std::future::Future;
 
 use bytes::Bytes;
 
+use super::ancestors::MissingAncestors;
 use super::batch::{Unconfirmed, write_pinned};
 use super::pin::TreePin;
 use super::{ancestors, put};
@@ -92,7 +93,12 @@ async fn create_missing(
             ops.push(MultiOp::Create { path, data, options: options.clone() });
         }
     }
-    let implied = missing_ancestors(conn, &given, operation).await?;
+    for path in given.iter().filter(|it| !it.parent().is_some_and(|parent| given.contains(&parent)))
+    {
+        ancestors::check_new_levels(conn, path).await.map_err(|err| err.with_op(operation))?;
+    }
+    let implied = MissingAncestors::find(conn, &given, |path| given.contains(path));
+    let implied = implied.await.complete(operation)?;
     ops.extend(ancestors::creates(implied, options).map_err(|err| err.with_op(operation))?);
     let skipped = write_pinned(conn, &TreePin::default(), unconfirmed, ops, operation)
         .await?
@@ -100,35 +106,6 @@ async fn create_missing(
         .map(|skipped| skipped.path);
     let existed: Vec<ZkPath> = skipped.filter(|path| given.contains(path)).collect();
     Ok(Created { created: given.len() - existed.len(), existed })
-}
-
-/// Returns the missing ancestors that are not in `given`.
-async fn missing_ancestors(
-    conn: &dyn Conn,
-    given: &HashSet<ZkPath>,
-    operation: &'static str,
-) -> Result<Vec<ZkPath>> {
-    let mut implied = HashSet::new();
-    for path in given {
-        if !path.parent().is_some_and(|parent| given.contains(&parent)) {
-            ancestors::check_new_levels(conn, path).await.map_err(|err| err.with_op(operation))?;
-        }
-        for ancestor in ancestors::ancestors(path).take(ancestors::MAX_NEW_LEVELS) {
-            // Higher ancestors are collected when the loop visits `ancestor`, or already were.
-            if given.contains(&ancestor) || !implied.insert(ancestor) {
-                break;
-            }
-        }
-    }
-    let implied: Vec<ZkPath> = implied.into_iter().collect();
-    let exists = ancestors::exist(conn, &implied, operation).await?;
-    let mut missing = Vec::new();
-    for (path, exists) in implied.into_iter().zip(exists) {
-        if !exists? {
-            missing.push(path);
-        }
-    }
-    Ok(missing)
 }
 
 /// Writes the data of many nodes, and creates missing nodes.

@@ -40,15 +40,18 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::read::{MAX_PENDING_BYTES, NODES_PER_REQUEST, read_sized_at};
-use super::scan::{Entry, entry_of};
+use super::scan::{Entry, read_sized};
 use super::scope::Scope;
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{
-    Acl, Batching, Error, ErrorKind, EventKind, Moment, Op, Read, ReadReply, Reply, Request,
-    Result, Stat, TreeEvent, ZkPath, if_exists,
+    Acl, Batching, Error, ErrorKind, EventKind, Op, Read, ReadReply, Reply, Request, Result, Stat,
+    TreeEvent, ZkPath, if_exists,
 };
 
+/// How many nodes count as one request, in the costs of a cut and a scan.
+pub const NODES_PER_REQUEST: usize = 16;
+/// How many bytes of data one chunk of ordinary reads should have.
+const MAX_CHUNK_BYTES: usize = 4 << 20;
 /// How many rounds one cut may take.
 const MAX_ROUNDS: usize = 200;
 /// How many rounds may fail to halve a dirty set that is too large.
@@ -293,13 +296,12 @@ struct Sizes {
     /// The last known ones in any order, without a few unknown ones.
     all: Vec<usize>,
     /// Those that were just read, so that the connection need not ask for them again.
-    fresh: HashMap<ZkPath, usize>,
-    at: Moment,
+    fresh: HashMap<ZkPath, Stat>,
 }
 
 impl Sizes {
     fn new() -> Self {
-        Sizes { all: Vec::new(), fresh: HashMap::new(), at: Moment::now() }
+        Sizes { all: Vec::new(), fresh: HashMap::new() }
     }
 }
 
@@ -533,7 +535,7 @@ impl Tracker {
             match reply {
                 Ok(ReadReply::Exists(Some(stat))) => {
                     sizes.all.push(stat.data_bytes());
-                    sizes.fresh.insert(read.path().clone(), stat.data_bytes());
+                    sizes.fresh.insert(read.path().clone(), stat);
                 }
                 Err(err) if !is_about_node(&err) => return Err(err),
                 _ => {}
@@ -552,9 +554,7 @@ impl Tracker {
         self.spend(paths.len().div_ceil(NODES_PER_REQUEST), paths)?;
         let acls = self.request_acls(conn, paths)?;
         let reads = paths.iter().map(|it| (Read::Get(it.clone()), sizes.fresh.get(it).copied()));
-        let replies = read_sized_at(conn, reads.collect(), sizes.at, &|request| request).await;
-        let values =
-            paths.iter().zip(replies).map(|(path, reply)| if_exists(entry_of(path, reply)));
+        let values = read_sized(conn, reads.collect()).await.into_iter().map(if_exists);
         with_acls(values.collect(), acls).await
     }
 
@@ -713,7 +713,7 @@ fn chunk_length(mut sizes: Vec<usize>) -> usize {
     let mut bytes = 0;
     for (count, size) in sizes.into_iter().rev().enumerate() {
         bytes += size;
-        if bytes > MAX_PENDING_BYTES {
+        if bytes > MAX_CHUNK_BYTES {
             return count.max(1);
         }
     }
@@ -746,7 +746,7 @@ impl AtomicRead {
         let gets = paths.iter().cloned().map(Read::Get);
         let reads: Vec<_> = gets.chain(listed.iter().cloned().map(Read::Children)).collect();
         let request = Request::new(Op::ReadMany(reads.clone()), first.clone());
-        conn.call(Request { batching: Batching::Atomic, ..request }).and_then(move |reply| {
+        conn.call(request.with(|new| new.bulk.batching = Batching::Atomic)).and_then(move |reply| {
             match reply {
                 Reply::Many(replies) if replies.len() == reads.len() => Self::parse(reads, replies),
                 _ => Err(Error::unexpected_reply(OPERATION, first)),

@@ -3,7 +3,7 @@
 //! These functions are the `mkdir -p`, `rm -r`, `find` and `diff -r` of ZooKeeper. To copy, sync or
 //! rename a subtree, use the crate `zkcells-change`.
 //!
-//! They need few round trips, because they send up to 1,000 reads or 500 writes in one request.
+//! They need few round trips, because hundreds of reads or writes share one request.
 //!
 //! One request is atomic, but a whole operation is not. Each function documents what may be left after
 //! an error, and [`Error::may_have_applied`](crate::Error::may_have_applied) reports whether anything can be.
@@ -23,7 +23,6 @@
 
 pub(crate) mod ancestors;
 pub(crate) mod batch;
-pub(crate) mod census;
 pub(crate) mod concat;
 pub(crate) mod create;
 mod create_many;
@@ -39,7 +38,6 @@ pub(crate) mod read;
 pub(crate) mod remove;
 pub(crate) mod scan;
 pub(crate) mod scope;
-pub(crate) mod stats;
 pub(crate) mod topology;
 mod versions;
 pub(crate) mod walk;
@@ -49,9 +47,7 @@ pub use create_many::{Created, create_many, put_many};
 pub use diff::{Aspects, Differences, Pair, diff};
 pub(crate) use follow::{Rewatch, WatchConsumer, follow};
 pub use nodes::{Nodes, read};
-pub(crate) use read::LevelWalk;
 pub use remove::{remove_all, remove_all_if};
-pub(crate) use scan::get_all;
 pub use scan::{Entries, Entry, ScanOptions, scan};
 pub use versions::Versions;
 pub use walk::{depth_first, walk, walk_partial};

@@ -212,7 +212,7 @@ impl TreePin {
     /// Sends the write `request`. After the session has ended, it fails with `SessionExpired` until [`sync`](Self::sync).
     pub fn send(&self, conn: &dyn Conn, mut request: Request) -> Pending<Reply> {
         request.session = self.session.lock().as_ref().map(Session::id);
-        request.pin.clone_from(&self.binding);
+        request.route.pin.clone_from(&self.binding);
         conn.call(request)
     }
 

@@ -5,18 +5,13 @@ use std::future::Future;
 
 use futures::TryFutureExt as _;
 
-use super::census::Census;
-use super::read::{BatchReader, ReadBatch};
+use super::read::BatchReader;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Error, ErrorKind, Failed, IntoPath, Partial, Read, ReadReply, Result, ZkPath};
 
 /// Lists all descendants of `path`. Each node comes before its children, and siblings are sorted.
 ///
 /// Nodes that other clients create or delete at the same time may be missing. [`read`](super::read()) also returns their data.
-///
-/// On a distant server, it takes a request for each node, because only a stat shows how long a list may be. The last
-/// level of a large tree is the exception: a count of the subtree bounds 20,000 of its lists. ClickHouse Keeper and
-/// the read port of a gateway get no count.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -57,8 +52,7 @@ pub fn walk(
 ///
 /// # Errors
 ///
-/// The errors of [`walk()`] for `path` itself, and the error of a batch of reads that fails as a whole. So an
-/// unreachable cell may fail the whole call.
+/// The errors of [`walk()`] for `path` itself.
 pub fn walk_partial(
     conn: &dyn Conn,
     path: impl IntoPath,
@@ -73,24 +67,10 @@ const OPERATION: &str = "walk";
 async fn walk_levels(conn: &dyn Conn, top: ZkPath) -> Result<Partial<ZkPath>> {
     let mut walked = Partial::default();
     let names = conn.children(&top).await?.names;
-    let mut next: Vec<_> = names.iter().map(|name| top.child(name)).collect();
-    let mut census = Census::new(top);
-    census.note(&Ok(ReadReply::Children(names)));
-    while !next.is_empty() {
-        let mut level = std::mem::take(&mut next).into_iter();
-        let total = level.len();
-        while level.len() > 0 {
-            let part = census.next_part(conn, total - level.len(), total).await;
-            let reads = level.by_ref().take(part.lists).map(Read::Children).collect();
-            let bound = |request| part.bound(request);
-            let mut reader = BatchReader::new(conn, reads, part.window()).adjusted(&bound);
-            while let Some(ReadBatch { paths, replies }) = reader.next().await {
-                for (path, reply) in paths.into_iter().zip(replies?) {
-                    census.note(&reply);
-                    let names = accept_list(&mut walked, &path, reply)?;
-                    next.extend(names.iter().map(|name| path.child(name)));
-                }
-            }
+    let mut reader = BatchReader::new(names.iter().map(|name| Read::Children(top.child(name))));
+    while let Some((path, reply)) = reader.next(conn).await {
+        for name in accept_list(&mut walked, &path, reply)? {
+            reader.push(Read::Children(path.child(&name)), None);
         }
     }
     walked.found.sort_unstable_by(depth_first);

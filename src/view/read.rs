@@ -9,8 +9,7 @@ use super::nodes::{NodeStore, Outline, Updates, size, sort};
 use super::options::ViewOptions;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Error, ErrorKind, Read, ReadReply, Result, ZkPath, if_exists};
-use crate::tree::LevelWalk;
-use crate::tree::read::Window;
+use crate::tree::read::BatchReader;
 
 /// The result of a read: the nodes, and the paths that failed with `NoAuth`.
 #[derive(Debug, Default)]
@@ -107,12 +106,12 @@ async fn walk(
     found: &mut FetchedNodes,
 ) -> Result<()> {
     let mut bytes = 0;
-    let mut levels = LevelWalk::new(conn, reads).with_window(Window::DATA);
-    while let Some((path, reply)) = levels.next().await? {
+    let mut levels = BatchReader::new(reads);
+    while let Some((path, reply)) = levels.next(conn).await {
         match found.accept(&path, reply)? {
             Some(ReadReply::Node(node)) => {
                 if node.stat.num_children > 0 && filter.has_below(&path) {
-                    levels.add([Read::Children(path.clone())]);
+                    levels.push(Read::Children(path.clone()), Some(&node.stat));
                     found.outline.insert(path.clone(), Some(node.stat.pzxid));
                 }
                 bytes += size(&path, &node);
@@ -122,7 +121,7 @@ async fn walk(
             Some(ReadReply::Children(names)) => {
                 let reads =
                     names.iter().filter_map(|name| found.first_read(filter, &path.child(name)));
-                levels.add(reads.filter(|read| wanted(read.path())));
+                reads.filter(|read| wanted(read.path())).for_each(|read| levels.push(read, None));
             }
             // Unreadable, deleted since its parent was read, or not created yet.
             None | Some(ReadReply::Exists(_)) => {}
@@ -141,9 +140,9 @@ pub(super) async fn read_some(
     conn: &dyn Conn,
     paths: impl IntoIterator<Item = ZkPath>,
 ) -> Result<FetchedNodes> {
-    let mut replies = LevelWalk::new(conn, paths.into_iter().map(Read::Get));
+    let mut replies = BatchReader::new(paths.into_iter().map(Read::Get));
     let mut found = FetchedNodes::default();
-    while let Some((path, reply)) = replies.next().await? {
+    while let Some((path, reply)) = replies.next(conn).await {
         let node = match found.accept(&path, reply)? {
             Some(ReadReply::Node(node)) => Some(node),
             _ => None,

@@ -9,12 +9,11 @@ use serde::de::DeserializeOwned;
 use super::pattern::{Component, IntoPattern, Pattern};
 use crate::conn::Conn;
 use crate::model::{
-    Error, ErrorKind, Failed, Node, Partial, Position, Read, ReadReply, Request, Result,
-    Scheduling, Versioned, ZkPath,
+    Error, ErrorKind, Failed, Node, Partial, Position, Read, ReadReply, Request, Result, Versioned,
+    ZkPath,
 };
 use crate::runtime::join::join_all;
-use crate::tree::census::{Census, Part};
-use crate::tree::read::send_batch;
+use crate::tree::read::{BatchReader, call_short};
 
 /// The result of a search, even if no cell has replied.
 #[derive(Debug, Default)]
@@ -62,8 +61,7 @@ const CELL_LEVEL: usize = 2;
 /// Only existing nodes are returned, even for a pattern without wildcards. `/zk/*` itself asks no cell. [`read`] also
 /// returns their data.
 ///
-/// Each component with a wildcard costs one or two round trips per cell for each 1,000 nodes that it lists. If the
-/// last component has no wildcard, each candidate also takes a request, with 1,000 of them in a round trip.
+/// Each component with a wildcard takes a few round trips, even for thousands of nodes.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -304,8 +302,6 @@ struct CellSearch<'a> {
     fails_fast: bool,
     /// Whether a server has replied. The list of cells needs none, so it does not count.
     has_reply: bool,
-    /// The lists below the last node that was listed alone.
-    census: Option<Census>,
 }
 
 impl<'a> CellSearch<'a> {
@@ -321,7 +317,6 @@ impl<'a> CellSearch<'a> {
             is_conn_failed: false,
             fails_fast: false,
             has_reply: false,
-            census: None,
         }
     }
 
@@ -360,7 +355,6 @@ impl<'a> CellSearch<'a> {
         self.descend(CELL_LEVEL).await;
         let CellSearch { conn, pattern, level, found, known_to_exist, fails_fast, .. } = self;
         let mut searches: Vec<CellSearch<'a>> = Vec::new();
-        let mut census = self.census;
         for path in found {
             let prefix =
                 if Position::of(&path).is_cell_root() { path.clone() } else { ZkPath::root() };
@@ -368,9 +362,7 @@ impl<'a> CellSearch<'a> {
                 Some(last) if last.prefix == prefix => last.found.push(path),
                 _ => {
                     let found = vec![path];
-                    // No count spans cells.
-                    let census = census.take_if(|_| prefix.is_root());
-                    let new = CellSearch { fails_fast, census, ..CellSearch::new(conn, pattern) };
+                    let new = CellSearch { fails_fast, ..CellSearch::new(conn, pattern) };
                     searches.push(CellSearch { prefix, level, found, known_to_exist, ..new });
                 }
             }
@@ -382,9 +374,6 @@ impl<'a> CellSearch<'a> {
     }
 
     async fn list(&mut self, wild: &Component) {
-        if let [top] = &self.found[..] {
-            self.census = Some(Census::new(top.clone()));
-        }
         self.read(Read::Children, |search, parent, reply| match reply {
             ReadReply::Children(listed) if parent.as_str() == "/zk" => {
                 let cells = search.pattern.cells(listed);
@@ -403,8 +392,6 @@ impl<'a> CellSearch<'a> {
     /// Reads what `goal` needs from the paths that match, and returns the result. Missing nodes are left out.
     async fn finish(mut self, goal: Goal) -> Resolved {
         let mut nodes = Vec::new();
-        // A count bounds only lists.
-        self.census = None;
         if goal == Goal::Nodes || !self.known_to_exist {
             let read: fn(ZkPath) -> Read = match goal {
                 Goal::Paths => Read::Exists,
@@ -424,7 +411,7 @@ impl<'a> CellSearch<'a> {
         Resolved { found, nodes, failed, searched, has_reply }
     }
 
-    /// Takes the paths out of `found`, and reads them in overlapping batches, until the connection fails.
+    /// Takes the paths out of `found`, and reads them, until the connection fails.
     ///
     /// `accept` gets the replies in order. Missing nodes are skipped, and other errors are recorded.
     async fn read(
@@ -433,60 +420,44 @@ impl<'a> CellSearch<'a> {
         mut accept: impl FnMut(&mut Self, &ZkPath, ReadReply),
     ) {
         let paths = std::mem::take(&mut self.found);
-        let mut rest = &paths[..];
-        while !rest.is_empty() && !self.is_conn_failed {
-            let part = match &mut self.census {
-                Some(it) => it.next_part(self.conn, paths.len() - rest.len(), paths.len()).await,
-                None => Part::uncounted(rest.len()),
-            };
-            let (first, later) = rest.split_at(part.lists);
-            self.read_part(first, &part, read, &mut accept).await;
-            rest = later;
+        let CellSearch { conn, fails_fast, .. } = *self;
+        // Only the sole read of a level is an ordinary call, because its fixed deadline could pass behind other batches.
+        if let ([path], false) = (&paths[..], self.is_conn_failed) {
+            let read = read(path.clone());
+            let reply = conn
+                .call(
+                    Request::new(read.op(), path.clone())
+                        .with(|new| new.bulk.fails_fast = fails_fast),
+                )
+                .await;
+            return self.note(path, reply.and_then(|reply| read.reply(reply)), &mut accept);
+        }
+        let send = |request: Request| {
+            call_short(conn, request.with(|new| new.bulk.fails_fast = fails_fast))
+        };
+        let mut reader = BatchReader::new(paths.into_iter().map(read));
+        while !self.is_conn_failed
+            && let Some((path, reply)) = reader.next_via(&send).await
+        {
+            self.note(&path, reply, &mut accept);
         }
     }
 
-    /// Like `read`, for the `paths` of one `part`.
-    async fn read_part(
+    /// Passes the `reply` for `path` to `accept`, or records its error.
+    fn note(
         &mut self,
-        paths: &[ZkPath],
-        part: &Part,
-        read: fn(ZkPath) -> Read,
+        path: &ZkPath,
+        reply: Result<ReadReply>,
         accept: &mut impl FnMut(&mut Self, &ZkPath, ReadReply),
     ) {
-        let CellSearch { conn, fails_fast, .. } = *self;
-        // Only the sole read of a level is an ordinary call, because its fixed deadline could pass behind other batches.
-        let lone = if let [path] = paths { &Some(read(path.clone())) } else { &None };
-        let batches = paths.chunks(part.window().reads).map(|paths| async move {
-            if let Some(read) = lone {
-                let request = Request::new(read.op(), read.path().clone());
-                let reply = conn.call(Request { fails_fast, ..request }).await;
-                return (paths, vec![reply.and_then(|reply| read.reply(reply))]);
-            }
-            let reads = paths.iter().cloned().map(read).collect();
-            let adjust =
-                |it| Request { fails_fast, scheduling: Scheduling::Short, ..part.bound(it) };
-            let for_each = |err: Error| vec![Err(err); paths.len()];
-            (paths, send_batch(conn, reads, adjust).await.unwrap_or_else(for_each))
-        });
-        let batches: Vec<_> = batches.collect();
-        let mut batches = stream::iter(batches).buffered(part.window().batches);
-        while !self.is_conn_failed
-            && let Some((paths, replies)) = batches.next().await
-        {
-            for (path, reply) in paths.iter().zip(replies) {
-                if let Some(census) = &mut self.census {
-                    census.note(&reply);
-                }
-                self.has_reply |= match &reply {
-                    Ok(_) => path.as_str() != "/zk",
-                    Err(err) => matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth),
-                };
-                match reply {
-                    Ok(reply) => accept(self, path, reply),
-                    Err(err) if err.kind() == ErrorKind::NoNode => {}
-                    Err(err) => self.fail(path, err),
-                }
-            }
+        self.has_reply |= match &reply {
+            Ok(_) => path.as_str() != "/zk",
+            Err(err) => matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth),
+        };
+        match reply {
+            Ok(reply) => accept(self, path, reply),
+            Err(err) if err.kind() == ErrorKind::NoNode => {}
+            Err(err) => self.fail(path, err),
         }
     }
 
@@ -632,7 +603,11 @@ mod tests {
         tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
         let spy = Spy::meddling(conn, |request, _| {
             if matches!(request.op, Op::ReadMany(_)) {
-                assert_ne!(request.scheduling, Scheduling::Single, "only bulk reads are bounded");
+                assert_ne!(
+                    request.bulk.scheduling,
+                    crate::model::Scheduling::Single,
+                    "only bulk reads are bounded"
+                );
             }
             None
         });
@@ -688,51 +663,28 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_has_at_most_a_thousand_reads() {
+    async fn a_level_is_one_batch() {
         let conn = MemoryConn::new();
         let nodes = (0..2500).map(|n| (format!("/d/{n:04}/x"), ""));
         tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
         let spy = Spy::new(conn);
         assert_eq!(paths(&spy, &["/d/*/x"]).await.len(), 2500);
-        assert_eq!(
-            spy.take(),
-            [
-                "children /d",
-                "read_many(1000) /d/0000/x",
-                "read_many(1000) /d/1000/x",
-                "read_many(500) /d/2000/x"
-            ]
-        );
-    }
-
-    /// An ordinary call has a fixed deadline, which could pass behind the earlier batches.
-    #[tokio::test]
-    async fn a_last_batch_of_one_read_is_no_ordinary_call() {
-        let conn = MemoryConn::new();
-        let nodes = (0..1001).map(|n| (format!("/d/{n:04}"), ""));
-        tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
-        let spy = Spy::new(conn);
-        read(&spy, "/d/*").await.unwrap().complete().unwrap();
-        assert_eq!(spy.take(), ["children /d", "read_many(1000) /d/0000", "read_many(1) /d/1000"]);
+        assert_eq!(spy.take(), ["children /d", "read_many(2500) /d/0000/x"]);
     }
 
     #[tokio::test]
-    async fn batches_overlap_until_the_first_one_fails() {
+    async fn a_search_ends_with_its_first_failed_batch() {
         let conn = MemoryConn::new();
-        let nodes = (0..5000).map(|n| (format!("/d/{n:04}/x"), ""));
+        let nodes = (0..33_000).map(|n| (format!("/d/{n:05}/x"), ""));
         tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
         for pattern in ["/d/*/x", "/d/*/*"] {
-            let spy = Spy::slow(conn.clone());
-            assert_eq!(read(&spy, pattern).await.unwrap().complete().unwrap().len(), 5000);
-            assert_eq!(spy.most_in_flight(), 3, "{pattern}");
-
             let spy = Spy::meddling(conn.clone(), |request, _| {
                 let is_batch = matches!(request.op, Op::ReadMany(_));
                 if is_batch { refuse(request, ErrorKind::Timeout) } else { None }
             });
             let Partial { found, failed } = read(&spy, pattern).await.unwrap();
             assert_eq!((found.len(), failed.len()), (0, 1), "{pattern}");
-            assert!(spy.take().len() <= 1 + 3, "{pattern}");
+            assert_eq!(spy.take().len(), 2, "{pattern}");
         }
     }
 

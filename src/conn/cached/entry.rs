@@ -117,7 +117,7 @@ impl CachedValue {
     }
 
     /// Converts one result of `read_many`. Lists of children lack a stat there, so they need `stat` from
-    /// the read before.
+    /// another read.
     pub(super) fn of_read(reply: &Result<ReadReply>, stat: Option<Stat>) -> Option<CachedValue> {
         match reply {
             Ok(ReadReply::Children(names)) => {

@@ -67,7 +67,7 @@ struct Lookup {
 impl CacheState {
     /// Whether the read `request` may fall back. The reads of recipes decide their writes, so they may not.
     pub(super) fn may_fall_back(&self, request: &Request) -> bool {
-        self.has_fallback && !request.is_reorderable
+        self.has_fallback && !request.order.is_reorderable
     }
 
     /// Fetches `request`, or serves its `reads` from memory if their cell does not reply. All must be in one cell.
@@ -122,12 +122,10 @@ impl CacheState {
 
     /// Repeats `request` for the entries that it leaves, with a new deadline and outside the order of its caller's task.
     async fn fetch_again(self: &Arc<Self>, request: Request, fetch: &Fetch) {
-        let request = Request {
-            caller: Caller::current(),
-            origin: Origin::Background,
-            allowance: None,
-            ..request
-        };
+        let request = request.with(|new| {
+            new.order.caller = Caller::current();
+            new.origin = Origin::Background;
+        });
         // No caller waits for the reply.
         let _ = fetch(self, request.with_timeout(DEFAULT_TIMEOUT)).await;
     }
@@ -283,7 +281,7 @@ impl Fallback {
             Connectivity::SessionEnded => return None,
         };
         if outage >= self.cache.options.max_stale
-            || subtree.in_flight.holds_back(self.request.caller)
+            || subtree.in_flight.holds_back(self.request.order.caller)
         {
             return None;
         }

@@ -82,8 +82,8 @@ use crate::runtime::join::join_all;
 /// - ZooKeeper reports no changes of ACLs, and since 3.8.4 and 3.9.2 no changes of nodes that the session may
 ///   not read. So a listing can lack such a child, or still have it, for up to
 ///   [`CacheOptions::with_acl_bound`] or until a `sync`. A read that falls back has no such bound.
-/// - A read from memory can overtake an earlier read that is still in flight. Await the first read, or use
-///   `read_many`, if their order matters.
+/// - A read from memory can overtake an earlier read that is still in flight. Await the first read if their order
+///   matters, or send up to 32 reads in one `read_many`.
 /// - After each event of your own watches and views on this connection, the reads of that cell go to the servers for
 ///   one round trip. Give a busy view the wrapped connection instead.
 /// - If the future of a write is dropped, reads of other nodes no longer wait for that write.
@@ -392,21 +392,19 @@ impl CacheState {
             // A read for a specific session must reach that session.
             _ if request.session.is_some() && !request.op.is_write() => None,
             // Only the inner connection knows to which cell and root a request is routed.
-            _ if request.provenance.is_some() => None,
+            _ if request.route.provenance.is_some() => None,
             // The same holds for a pinned request, but a sync must still invalidate entries.
-            _ if request.pin.is_some() && !matches!(request.op, Op::Sync) => None,
+            _ if request.route.pin.is_some() && !matches!(request.op, Op::Sync) => None,
             Op::Get(LeaveWatch::No) => Some(ReadKind::Node),
             Op::Exists(LeaveWatch::No) => Some(ReadKind::Stat),
             Op::Children(LeaveWatch::No) => Some(ReadKind::Children),
-            Op::ReadMany(reads) if request.batching == Batching::Paced => {
+            Op::ReadMany(reads) if request.bulk.batching == Batching::Paced => {
                 return self.read_many(&request, reads.clone()).and_then(|replies| {
                     let replies = replies.into_iter().map(|cached| Ok(cached?.reply));
                     Ok(Reply::Many(replies.collect()))
                 });
             }
             Op::Sync => return self.sync(request),
-            // The lists that a count would bound may all be cached, and their cell may be down.
-            Op::CountDescendants => return Pending::ready(Ok(Reply::Count(None))),
             _ => None,
         };
         let Some(kind) = cacheable_kind else {
@@ -462,7 +460,7 @@ impl CacheState {
     fn sync(self: &Arc<Self>, request: Request) -> Pending<Reply> {
         let subtrees = self.subtrees.with_aliases(&request.path);
         let outdated = subtrees.clone();
-        let is_internal = request.pin.is_some() || request.is_reorderable;
+        let is_internal = request.route.pin.is_some() || request.order.is_reorderable;
         let own_node = is_internal.then(|| (self.clone(), request.path.clone()));
         let outdate = move |reply| {
             match own_node {
@@ -554,7 +552,7 @@ impl CacheState {
         };
         let key = Key { path: request.path.clone(), kind };
         // A shared read can be sent or repeated after the later writes of this task, and would then show them.
-        let is_unordered = self.callers == Callers::Independent || request.is_idempotent;
+        let is_unordered = self.callers == Callers::Independent || request.order.is_idempotent;
         let mut fills = self.fills.lock();
         let joined = fills.get(&key).and_then(|fill| {
             // The read in flight must have missed no change, and must end by this request's deadline.
@@ -578,7 +576,7 @@ impl CacheState {
             let guard = FillGuard { cache: self.clone(), key: key.clone(), id };
             let response = async move { guard.finish(read.await, stored, sent) }.boxed().shared();
             // The read of a scan waits behind that scan and can outlast its deadline, so no other read may join it.
-            let is_bulk = request.scheduling != Scheduling::Single;
+            let is_bulk = request.bulk.scheduling != Scheduling::Single;
             if let Some(response) = response.downgrade().filter(|_| !is_bulk) {
                 fills.insert(key, Fill { id, ticket, deadline, response });
             }
@@ -732,20 +730,19 @@ impl CacheState {
         if missing.is_empty() {
             return Pending::ready(Ok(Reply::Many(replies)));
         }
-        let reads = missing.iter().map(|(.., read)| read.clone()).collect();
-        let pending = self.send(request.subrequest(Op::ReadMany(reads), request.path.clone()));
+        let reads: Vec<_> = missing.iter().map(|(.., read)| read.clone()).collect();
+        let pending =
+            self.send(request.subrequest(Op::ReadMany(reads.clone()), request.path.clone()));
         let cache = self.clone();
         let sent = Moment::now();
         pending.and_then(move |response| {
             let Reply::Many(found) = response else { return Ok(response) };
-            // A listing has no stat here, so it can be cached only after a `Get` of the same node.
-            let mut last_node: Option<(ZkPath, Stat)> = None;
-            for ((index, ticket, read), reply) in missing.into_iter().zip(found) {
-                let stat = last_node.take().filter(|(path, _)| path == read.path());
-                let value = CachedValue::of_read(&reply, stat.map(|(_, stat)| stat));
-                if let Some(CachedValue::Node(node)) = &value {
-                    last_node = Some((read.path().clone(), node.stat));
-                }
+            // A listing has no stat here, so it can be cached only beside another read of the same node.
+            let stats: Vec<_> =
+                (0..found.len()).map(|at| stat_beside(at, &reads, &found)).collect();
+            for (((index, ticket, read), reply), stat) in missing.into_iter().zip(found).zip(stats)
+            {
+                let value = CachedValue::of_read(&reply, stat);
                 if let (Some(ticket), Some(value)) = (ticket, value) {
                     cache.store(read.path(), value, ticket, sent);
                 }
@@ -776,6 +773,17 @@ impl CacheState {
             subtree.entries.insert(key, Arc::new(CacheEntry { value, ticket, sent }));
         }
     }
+}
+
+/// Returns the stat that a neighbour of the read `at` has found for the same node.
+fn stat_beside(at: usize, reads: &[Read], found: &[Result<ReadReply>]) -> Option<Stat> {
+    let path = reads.get(at)?.path();
+    [at.wrapping_sub(1), at + 1].into_iter().find_map(|other| match found.get(other)? {
+        _ if reads.get(other)?.path() != path => None,
+        Ok(ReadReply::Node(node)) => Some(node.stat),
+        Ok(ReadReply::Exists(stat)) => *stat,
+        _ => None,
+    })
 }
 
 /// Invalidates the nodes of a write once more when it is dropped.

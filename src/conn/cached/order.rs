@@ -92,7 +92,7 @@ pub(super) fn track(
     request: Request,
     send: impl FnOnce(Request) -> Pending<Reply>,
 ) -> Pending<Reply> {
-    let task = (!request.is_reorderable).then_some(request.caller);
+    let task = (!request.order.is_reorderable).then_some(request.order.caller);
     let reply = send(request);
     for subtree in &subtrees {
         subtree.in_flight.add(task);

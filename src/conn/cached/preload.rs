@@ -3,18 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{self, StreamExt as _};
-
 use super::entry::{Key, ReadKind};
-use super::{CacheState, Hit, Reuse};
+use super::{CacheState, Hit};
 use crate::conn::Pending;
-use crate::model::{LeaveWatch, Op, Read, ReadReply, Reply, Request, ZkPath};
+use crate::model::{Op, Read, ReadReply, Reply, Request, ZkPath};
 use crate::runtime::background::sleep;
-
-/// The limit for nodes that one `read_many` reads.
-const MAX_NODES_PER_REQUEST: usize = 1000;
-/// The limit for concurrent reads of children.
-const MAX_CONCURRENT_LISTS: usize = 256;
+use crate::tree::read::BatchReader;
 
 /// The shortest time between two reads of a subtree.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
@@ -46,39 +40,34 @@ async fn keep_loaded(cache: Arc<CacheState>, path: ZkPath) {
 impl CacheState {
     /// Reads the nodes at and below `top` that have no entry to keep.
     pub(super) async fn preload(self: &Arc<Self>, top: ZkPath) {
-        let mut level = vec![top];
-        while !level.is_empty() {
-            let mut parents = Vec::new();
-            for paths in level.chunks(MAX_NODES_PER_REQUEST) {
-                let reads: Vec<Read> = paths.iter().cloned().map(Read::Get).collect();
-                // The operation is a placeholder, which `fetch_missing` replaces.
-                let request = Request::new(Op::Session, paths[0].clone()).in_scan();
-                // Unlike a caller, a preload needs no order among its replies, so one miss does not discard the hits.
-                let hits = reads.iter().map(|read| self.find_preloaded(read)).collect();
-                // After an error, the next round reads them.
-                let Ok(Reply::Many(found)) = self.fetch_missing(&request, reads, hits).await else {
-                    return;
-                };
-                parents.extend(paths.iter().zip(found).filter_map(|(path, reply)| match reply {
-                    Ok(ReadReply::Node(node)) if node.stat.num_children > 0 => Some(path.clone()),
-                    _ => None,
-                }));
-            }
-            level.clear();
-            let lists = parents.into_iter().map(|path| {
-                let request = Request::new(Op::Children(LeaveWatch::No), path.clone()).in_scan();
-                let children = match self.find_preloaded(&Read::Children(path.clone())) {
-                    Some(hit) => Pending::ready(hit.reply),
-                    None => self.fetch(request, ReadKind::Children, Reuse::Nothing),
-                };
-                async move { (path, children.await) }
-            });
-            let mut lists = stream::iter(lists).buffered(MAX_CONCURRENT_LISTS);
-            while let Some((path, children)) = lists.next().await {
-                let Ok(Reply::Children(children, _)) = children else { continue };
-                level.extend(children.names.iter().map(|name| path.child(name)));
+        let mut reader = BatchReader::new([Read::Get(top)]);
+        while let Some((path, reply)) = reader.next_via(&|it| self.fetch_preloaded(&it)).await {
+            match reply {
+                Ok(ReadReply::Node(node)) if node.stat.num_children > 0 => {
+                    reader.push(Read::Children(path.clone()), Some(&node.stat));
+                    reader.push(Read::Exists(path), Some(&node.stat));
+                }
+                Ok(ReadReply::Children(names)) => {
+                    names.iter().for_each(|name| reader.push(Read::Get(path.child(name)), None));
+                }
+                // The next round reads the rest.
+                Err(err) if err.is_unavailable() => return,
+                _ => {}
             }
         }
+    }
+
+    /// Serves a batch of a preload, which needs no order among its replies, so one miss does not discard the hits.
+    fn fetch_preloaded(self: &Arc<Self>, request: &Request) -> Pending<Reply> {
+        let Op::ReadMany(reads) = &request.op else { return self.send(request.clone()) };
+        let mut lacks_list = false;
+        let find = |read: &Read| {
+            // A list is cached only with the stat that is read after it.
+            let hit = self.find_preloaded(read).filter(|_| !lacks_list);
+            lacks_list = hit.is_none() && matches!(read, Read::Children(_));
+            hit
+        };
+        self.fetch_missing(request, reads.clone(), reads.iter().map(find).collect())
     }
 
     /// Returns the entry for `read`, if a round need not read it again.

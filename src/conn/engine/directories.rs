@@ -75,7 +75,7 @@ impl DirectoryRemover {
         if *self.is_closing.borrow() {
             return Pending::ready(Err(request.error(ErrorKind::Closed)));
         }
-        match (std::mem::take(&mut request.directory), &request.op) {
+        match (std::mem::take(&mut request.ownership.directory), &request.op) {
             (DirectoryIntent::Create(temporary), Op::Create { options, .. }) => {
                 let created = self.start_task(request.path.clone(), options.acl.clone(), temporary);
                 return report_create(send(request), created);

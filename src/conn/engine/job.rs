@@ -159,8 +159,8 @@ impl<S> Job<S> {
         let waits_as_release =
             self.kind.release.is_some_and(|release| rules.waiting_releases.contains(&release));
         let waits_in_task = rules.task_waits
-            && self.request.turn.is_some()
-            && self.request.caller == earlier.request.caller
+            && self.request.order.turn.is_some()
+            && self.request.order.caller == earlier.request.order.caller
             && (!self.kind.rules().may_repeat
                 || hinders_repetition(&earlier.request, &self.request));
         (waits_as_release || waits_in_task) && !earlier.is_withdrawn()
@@ -282,13 +282,13 @@ impl<S> Job<S> {
     /// Whether this call must not be executed after the `later` write.
     pub(crate) fn must_precede(&self, later: &Self) -> bool {
         // Apart from releases, only the writes of its own task count, because one task must not fail another's calls.
-        let is_same_task = self.request.caller == later.request.caller;
+        let is_same_task = self.request.order.caller == later.request.order.caller;
         let precedes_in_task = match self.kind.rules().order {
             Order::Turn | Order::BeforeWrites => is_same_task,
             Order::BeforeVisibleWrites => is_same_task && would_show(&self.request, &later.request),
             Order::Preferred | Order::Exempt => false,
         };
-        precedes_in_task || (later.kind.release.is_some() && self.request.turn.is_some())
+        precedes_in_task || (later.kind.release.is_some() && self.request.order.turn.is_some())
     }
 
     /// Marks the `earlier` reads in flight that would show this write if they were repeated.
@@ -315,7 +315,7 @@ impl<S> Job<S> {
         S: 'a,
     {
         let is_release = self.kind.release.is_some();
-        if self.request.turn.is_none() && !is_release {
+        if self.request.order.turn.is_none() && !is_release {
             return;
         }
         let written: HashSet<ZkPath> = self.request.paths().into_iter().cloned().collect();
@@ -325,7 +325,7 @@ impl<S> Job<S> {
                 || parents.contains(path)
                 || path.parent().is_some_and(|parent| written.contains(&parent))
         };
-        for job in earlier.filter(|job| job.request.turn.is_some()) {
+        for job in earlier.filter(|job| job.request.order.turn.is_some()) {
             job.is_overtaken |= job.must_precede(self)
                 && (is_release || job.request.paths().into_iter().any(is_affected));
         }
@@ -358,7 +358,7 @@ impl<S> Job<S> {
             let why = "its session ended before it could be sent again";
             return Err(self.request.error(ErrorKind::NotSent).with_detail(why));
         }
-        let kind = match self.request.lease.as_ref().and_then(|lease| lease.lapse()) {
+        let kind = match self.request.order.lease.as_ref().and_then(|lease| lease.lapse()) {
             None => return Ok(()),
             Some(Loss::Deleted) => ErrorKind::Revoked,
             Some(_) => ErrorKind::SessionExpired,
@@ -446,8 +446,8 @@ mod tests {
         for is_sent in [true, false] {
             let order = WriteOrder::default();
             let mut request = Request::new(Op::Delete { version: Version::Any }, ZkPath::root());
-            request.turn = Some(order.next_turn(request.caller));
-            let next = order.next_turn(request.caller);
+            request.order.turn = Some(order.next_turn(request.order.caller));
+            let next = order.next_turn(request.order.caller);
             let (mut job, _reply) = Job::<()>::new(request, None);
             if is_sent {
                 job.sending(1);

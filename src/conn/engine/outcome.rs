@@ -189,13 +189,13 @@ async fn resolve_so_far(
     let is_single_write = match &request.op {
         // Checks and the retryable prefix can be repeated, so they do not count.
         Op::Multi(ops) => {
-            let asked = ops.iter().skip(request.retryable_prefix);
+            let asked = ops.iter().skip(request.ownership.retryable_prefix);
             asked.filter(|op| !matches!(op, MultiOp::Check { .. })).count() == 1
         }
         _ => true,
     };
     let owner = request.session.filter(|_| request.delete_if_abandoned);
-    let retryable_prefix = request.retryable_prefix;
+    let retryable_prefix = request.ownership.retryable_prefix;
     let nodes = NodeBatch::new(conn);
     let must_find = request.delete_if_abandoned;
     let may_recreate = is_single_write && request.delete_if_abandoned;

@@ -101,7 +101,8 @@ impl OwnedNode {
         let path = steps.first().map_or_else(ZkPath::root, |step| step.path().clone());
         // After a lost reply, only the node matters.
         let retryable_prefix = steps.len().saturating_sub(1);
-        let request = Request { retryable_prefix, ..Request::new(Op::Multi(steps), path) };
+        let request = Request::new(Op::Multi(steps), path)
+            .with(|new| new.ownership.retryable_prefix = retryable_prefix);
         let created = OwnedNode::send_create(conn, session, request);
         let owner = session.id();
         let conn = conn.clone();
@@ -461,7 +462,7 @@ pub(crate) fn unclaimed(
     let session = request.session.filter(|_| request.op.creates_ephemeral());
     let in_session = move |request| call(Request { session, ..request });
     let conn: Arc<dyn Conn> = Arc::new(CallbackConn(Arc::new(in_session)));
-    let cleanup = request.cleanup.clone();
+    let cleanup = request.ownership.cleanup.clone();
     let abandon = move || {
         for (path, stat) in created {
             let mut node = OwnedNode::from_parts(conn.clone(), None, &path, &stat);

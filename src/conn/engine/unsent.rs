@@ -50,7 +50,7 @@ impl Line {
     pub(crate) const BULK: [Line; 2] = [Line::Short, Line::Scan];
 
     pub(crate) fn of<S>(job: &Job<S>) -> Line {
-        match job.request.scheduling {
+        match job.request.bulk.scheduling {
             Scheduling::Single if job.kind.release.is_some() => Line::Release,
             Scheduling::Single => Line::Single,
             Scheduling::Short => Line::Short,
@@ -65,7 +65,7 @@ struct Sequence(Caller, Scheduling);
 
 impl Sequence {
     fn of<S>(job: &Job<S>) -> Sequence {
-        Sequence(job.request.caller, job.request.scheduling)
+        Sequence(job.request.order.caller, job.request.bulk.scheduling)
     }
 }
 
@@ -157,6 +157,7 @@ impl<S: Default> UnsentCalls<S> {
         self.calls.get(&position).map(Box::as_ref)
     }
 
+    #[cfg(test)]
     pub(crate) fn state_mut(&mut self, position: u64) -> Option<&mut S> {
         self.calls.get_mut(&position).map(|call| &mut call.state)
     }
@@ -176,14 +177,16 @@ impl<S: Default> UnsentCalls<S> {
 
     /// Whether `call` must wait for a call that its caller has before `position`.
     fn is_blocked(&self, call: &Job<S>, position: u64) -> bool {
-        let ahead: &[Scheduling] = match call.request.scheduling {
+        let ahead: &[Scheduling] = match call.request.bulk.scheduling {
             Scheduling::Single => &[Scheduling::Single],
             Scheduling::Short => &[Scheduling::Single, Scheduling::Short],
             Scheduling::Scan => &[Scheduling::Single, Scheduling::Short, Scheduling::Scan],
         };
         ahead
             .iter()
-            .filter_map(|kind| self.sequences.get(&Sequence(call.request.caller, *kind))?.first())
+            .filter_map(|kind| {
+                self.sequences.get(&Sequence(call.request.order.caller, *kind))?.first()
+            })
             .any(|first| *first < position)
     }
 
@@ -318,7 +321,7 @@ mod tests {
         const WRITE: Op = Op::Delete { version: Version::Any };
         let own = |op: Op| Request::new(op, ZkPath::root());
         let foreign = || std::thread::spawn(move || own(WRITE)).join().unwrap();
-        let release = Request { is_release: true, ..foreign() };
+        let release = foreign().with(|new| new.order.is_release = true);
         let mut queue = UnsentCalls::<()>::default();
         for (position, request) in
             [(2, own(Op::Get(LeaveWatch::No))), (1, own(WRITE)), (3, release), (4, foreign())]
@@ -337,8 +340,8 @@ mod tests {
     #[test]
     fn a_bulk_read_waits_for_earlier_calls_of_its_caller_but_blocks_no_write() {
         let write = Request::new(Op::Delete { version: Version::Any }, ZkPath::root());
-        let read =
-            Request { scheduling: Scheduling::Scan, ..Request::new(Op::Acl, ZkPath::root()) };
+        let read = Request::new(Op::Acl, ZkPath::root())
+            .with(|new| new.bulk.scheduling = Scheduling::Scan);
         let mut queue = UnsentCalls::<()>::default();
         for (position, request) in [(1, read.clone()), (2, write), (3, read)] {
             queue.insert(position, Job::new(request, None).0);

@@ -83,13 +83,13 @@ pub(super) struct BoundConn {
 impl Conn for BoundConn {
     fn call(&self, request: Request) -> Pending<Reply> {
         // A sender that remembers the reply must be able to tell when the name leads elsewhere.
-        if let Some(provenance) = &request.provenance {
+        if let Some(provenance) = &request.route.provenance {
             let binding = self.binding.clone();
             provenance.add(move || !binding.has_ended());
         }
         let op = &request.op;
         // A pin ties the requests of one operation, such as a read and its write, to the binding of the first request.
-        let has_moved = request.pin.as_ref().is_some_and(|pin| {
+        let has_moved = request.route.pin.as_ref().is_some_and(|pin| {
             let binding = self.binding.clone();
             !pin.admit(move || !binding.has_ended())
         });

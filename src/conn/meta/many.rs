@@ -45,7 +45,7 @@ impl MetaConn {
             .filter_map(|part| {
                 let path = part.reads.first()?.path().clone();
                 let mut sent = request.subrequest(Op::ReadMany(part.reads.clone()), path);
-                sent.batching = request.batching;
+                sent.bulk = request.bulk;
                 let response = part.route.conn.call(sent);
                 Some(async move { (part, response.await) })
             })
@@ -143,11 +143,7 @@ impl MetaConn {
             rebased_ops.push(op.map_err(|path| Error::new("multi", &path, ErrorKind::BadPath))?);
         }
         let path = rebased_ops.first().map_or_else(|| request.path.clone(), |op| op.path().clone());
-        let mut sent = request.subrequest(Op::Multi(rebased_ops), path);
-        sent.delete_if_abandoned = request.delete_if_abandoned;
-        sent.cleanup = request.cleanup.clone();
-        sent.retryable_prefix = request.retryable_prefix;
-        let response = route.conn.call(sent);
+        let response = route.conn.call(Request { op: Op::Multi(rebased_ops), path, ..request });
         Ok(Pending::new(async move {
             let response = response.await;
             let reply =

@@ -14,7 +14,9 @@ pub(super) struct ReadServer(pub(super) Arc<dyn Conn>);
 impl Conn for ReadServer {
     fn call(&self, request: Request) -> Pending<Reply> {
         // A pinned read decides a write. From stale data, its caller could conclude that no write is needed.
-        if request.op.is_write() || request.pin.is_some() || matches!(request.op, Op::Lease { .. })
+        if request.op.is_write()
+            || request.route.pin.is_some()
+            || matches!(request.op, Op::Lease { .. })
         {
             let why = "a read server serves only reads; write through MetaConn::new";
             return Pending::ready(Err(request.error(ErrorKind::Unsupported).with_detail(why)));

@@ -8,6 +8,7 @@
 //! | `dial` | resolves and probes the hosts, and opens or resumes the session on a working server |
 //! | `client` | the only code that uses `zookeeper-client`, called "the client crate" here; lists the workarounds |
 
+mod batcher;
 mod client;
 pub(crate) mod dial;
 mod driver;
@@ -350,7 +351,7 @@ impl ZkConn {
             return Pending::ready(Err(err));
         }
         self.directories.call(request, |mut request| match &mut request.op {
-            Op::ReadMany(reads) if request.batching != Batching::Atomic => {
+            Op::ReadMany(reads) if request.bulk.batching != Batching::Atomic => {
                 let reads = std::mem::take(reads);
                 read_many::read_many(self.queue.clone(), self.reads.clone(), reads, request)
             }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
 
-use super::read_limits::{Load, ReplySize};
+use super::read_limits::Load;
 use crate::conn::engine::job;
 use crate::conn::engine::meters::Meters;
 use crate::conn::engine::owned_node::SendRequest;
@@ -59,7 +59,8 @@ pub(super) struct Sending {
     pub(super) load: Load,
     /// When the latest attempt was sent.
     pub(super) sent: Option<Moment>,
-    pub(super) size: ReplySize,
+    /// The expected size of the reply, if the call is a part of a scan.
+    pub(super) reply_bytes: Option<usize>,
     /// The timeout, if it starts again whenever replies arrive.
     pub(super) idle_timeout: Option<Duration>,
     /// When an attempt was first lost or throttled.
@@ -105,6 +106,15 @@ impl CallQueue {
 
     /// Queues `request` before it returns.
     pub(super) fn push(&self, request: Request) -> Pending<Reply> {
+        self.push_sized(request, None)
+    }
+
+    /// Like `push`, with the expected size of the reply.
+    pub(super) fn push_sized(
+        &self,
+        request: Request,
+        reply_bytes: Option<usize>,
+    ) -> Pending<Reply> {
         let Some(slot) = QueueSlot::take(&self.waiting, request.wire_size()) else {
             let refusal = Err(queue_is_full(&request));
             self.meters.record_result(request.op.name(), Duration::ZERO, &refusal);
@@ -113,9 +123,9 @@ impl CallQueue {
         let abandon = request.delete_if_abandoned.then(|| self.weak_call());
         let (mut job, pending) = Job::new(request, abandon);
         job.state.slot = Some(slot);
-        job.state.size = ReplySize::declared_by(&job.request);
+        job.state.reply_bytes = reply_bytes;
         job.state.idle_timeout =
-            job.request.has_timeout_per_reply.then(|| job.request.deadline().remaining());
+            job.request.bulk.has_timeout_per_reply.then(|| job.request.deadline().remaining());
         job.meter = Some((self.meters.clone(), Instant::now()));
         // If the connection is closed, the responder is dropped with the command, and reports that.
         let _ = self.commands.send(Command::Call(job));

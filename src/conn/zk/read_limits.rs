@@ -1,7 +1,7 @@
-//! `ReadLimits`: bounds the memory that a server needs for the bulk reads of one session.
+//! `ReadLimits`: how much the bulk reads of one session may request at once.
 //!
-//! A server builds each reply in memory, and keeps it until the client has read it. A node of unknown size counts with the
-//! largest size. The driver's `Reads` enforces the bound, and publishes here how `read_many` should form its batches.
+//! A server builds each reply in memory, and keeps it until the client has read it. The driver's `Reads` enforces the
+//! limits, and shares the [`Pace`] of its connection here, by which `read_many` cuts its requests.
 //!
 //! *Bulk reads* are the reads of scans and views, for example. All other calls are *single* calls.
 
@@ -9,11 +9,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::conn::LARGE_NODE_BYTES;
 use crate::conn::options::SessionOptions;
-use crate::model::{
-    ErrorKind, Moment, Op, Read, Request, Result, SizeEstimate, Stat, largest_request,
-};
+use crate::model::{ErrorKind, Op, Read, Request, Result, Stat, largest_request};
 
 /// The default bound.
 const DEFAULT_BYTES: usize = 32 << 20;
@@ -25,10 +22,6 @@ const MAX_NODES_PER_REQUEST: usize = 16;
 const MAX_NODES: usize = 256 * MAX_NODES_PER_REQUEST;
 /// The most bytes of a multi-read that has several nodes. It is far below any usual `jute.maxbuffer`.
 const MAX_REQUEST_BYTES: usize = 64 * 1024;
-/// The most nodes of known size in one multi-read.
-pub(super) const MAX_SIZED_NODES: usize = 64;
-/// The most bytes that they may have together. A reply arrives whole, so on a slow link they all wait for the last.
-pub(super) const MAX_SIZED_BYTES: usize = MAX_SIZED_NODES * LARGE_NODE_BYTES;
 
 /// What some requests count as while they are in flight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,8 +31,6 @@ pub(crate) struct Load {
     pub(crate) nodes: usize,
     /// The bytes that are limited: the requests of single calls, or the replies to bulk reads.
     pub(crate) bytes: usize,
-    /// The data and names that bulk reads are expected to transfer, without margins.
-    pub(crate) data: usize,
 }
 
 impl Load {
@@ -47,32 +38,12 @@ impl Load {
         self.requests += other.requests;
         self.nodes += other.nodes;
         self.bytes += other.bytes;
-        self.data += other.data;
     }
 
     pub(crate) fn subtract(&mut self, other: Load) {
         self.requests -= other.requests;
         self.nodes -= other.nodes;
         self.bytes -= other.bytes;
-        self.data -= other.data;
-    }
-}
-
-/// What is known about the size of the reply to a read.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum ReplySize {
-    #[default]
-    Unknown,
-    /// The stats of its nodes were requested at this time.
-    Requested(Moment),
-    Known(SizeEstimate),
-}
-
-impl ReplySize {
-    pub(super) fn declared_by(request: &Request) -> Self {
-        let Some(size) = request.node_size else { return ReplySize::Unknown };
-        let bytes = size.bytes.saturating_mul(nodes_in(request));
-        ReplySize::Known(SizeEstimate { bytes, ..size })
     }
 }
 
@@ -85,37 +56,18 @@ pub(super) fn nodes_in(request: &Request) -> usize {
     }
 }
 
-pub(super) fn count_gets(reads: &[Read]) -> usize {
-    reads.iter().filter(|read| matches!(read, Read::Get(_))).count()
-}
-
-pub(super) fn count_lists(reads: &[Read]) -> usize {
-    reads.iter().filter(|read| matches!(read, Read::Children(_))).count()
-}
-
-/// How many reads one multi-read should have on the current connection.
+/// What the current network connection can take. An outdated pace only makes requests shorter or longer than ideal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct BatchLengths {
-    /// For data and lists of unknown size.
-    pub(super) unknown: usize,
-    /// For nodes of unknown size, if large data would do harm: it is not wanted, or it would delay another call.
-    pub(super) presumed_small: usize,
-    /// For nodes of known size.
-    pub(super) sized: usize,
-}
-
-impl BatchLengths {
-    pub(super) const ALONE: Self = BatchLengths { unknown: 1, presumed_small: 1, sized: 1 };
-
-    /// The most reads in a batch that has `read`, whose node has `size`. In a multi-read, `exists` reads the data.
-    pub(super) fn with(self, read: &Read, size: Option<SizeEstimate>) -> usize {
-        match (read, size) {
-            (Read::Exists(_), None) => self.presumed_small,
-            (_, None) => self.unknown,
-            (Read::Exists(_), Some(size)) if size.bytes > LARGE_NODE_BYTES => 1,
-            (_, Some(size)) => (MAX_SIZED_BYTES / size.bytes.max(1)).clamp(1, self.sized),
-        }
-    }
+pub(super) struct Pace {
+    /// The bytes of replies that scans may expect at a time.
+    pub(super) window: usize,
+    /// How many stats cost no more time than a round trip.
+    pub(super) sample: usize,
+    /// The most reads in one request.
+    pub(super) max_length: usize,
+    /// Whether the server is the read port of a gateway. It bounds its replies itself, and fetches each node whose stat
+    /// is requested.
+    pub(super) is_read_port: bool,
 }
 
 /// How much one session may request at once. A list of children counts as a node.
@@ -125,7 +77,8 @@ pub(crate) struct ReadLimits {
     node_bytes: usize,
     merges_reads: bool,
     request_bytes: usize,
-    lengths: Mutex<BatchLengths>,
+    /// `None` before the first connection.
+    pace: Mutex<Option<Pace>>,
 }
 
 impl ReadLimits {
@@ -141,7 +94,7 @@ impl ReadLimits {
             merges_reads: options.merges_reads,
             request_bytes,
             node_bytes,
-            lengths: Mutex::new(BatchLengths::ALONE),
+            pace: Mutex::new(None),
         })
     }
 
@@ -189,11 +142,16 @@ impl ReadLimits {
         self.request_bytes
     }
 
-    pub(super) fn batch_lengths(&self) -> BatchLengths {
-        *self.lengths.lock()
+    /// The most bytes that the replies to all bulk reads in flight are expected to have.
+    pub(super) fn budget(&self) -> usize {
+        self.nodes.saturating_mul(self.node_bytes)
     }
 
-    pub(super) fn set_batch_lengths(&self, lengths: BatchLengths) {
-        *self.lengths.lock() = lengths;
+    pub(super) fn pace(&self) -> Option<Pace> {
+        *self.pace.lock()
+    }
+
+    pub(super) fn set_pace(&self, pace: Pace) {
+        *self.pace.lock() = Some(pace);
     }
 }

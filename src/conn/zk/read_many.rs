@@ -1,43 +1,30 @@
-//! Implements `read_many` for `ZkConn`: queues the reads in parts, for the driver's `Reads` to schedule.
+//! Implements `read_many` for `ZkConn`: queues the requests that a [`Batcher`] cuts, and collects their results.
 //!
-//! [`ReadLimits`] bounds the bytes of the replies in flight. A call that fits this *bound* even with nodes of the
-//! largest size is queued at once. A longer call is a *scan*: it keeps only a *window* of its reads queued, and adds
-//! more as replies arrive.
-//!
-//! A *part* is one request: a single read, or a *batch* of reads in one multi-read. The driver can merge single reads
-//! later, but a batch costs far less CPU time. A *stat* is a read by `exists`, and a *list* is a read of children.
+//! A call that fits the budget of [`ReadLimits`] even with nodes of the largest size is queued at once. A longer call is
+//! a *scan*: it keeps only one window of replies requested, and continues as they arrive and its caller polls it.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use zkcells_wire::rules::MultiReadLimits;
 
+use super::batcher::{Batch, Batcher, REQUESTS_PER_WINDOW, is_exists};
 use super::queue::CallQueue;
-use super::read_limits::{BatchLengths, ReadLimits, count_gets, count_lists};
+use super::read_limits::{Pace, ReadLimits};
 use crate::conn::Pending;
 use crate::model::{
-    Batching, Error, ErrorKind, Op, Read, ReadReply, Reply, Request, Result, Scheduling,
+    Batching, Error, ErrorKind, LeaveWatch, NodeSize, Op, Read, ReadReply, Reply, Request, Result,
+    Scheduling,
 };
 
-/// The error with which the driver returns a batch that has become too long while it was queued.
-pub(super) const SPLIT: ErrorKind = ErrorKind::Cancelled;
-
-/// The most reads of one call without a result: enough for one round trip of stats and one of data.
-const WINDOW: usize = 2000;
-/// The window while nodes of unknown size are batched. Few of them can be in flight, so more would only wait.
-const UNSIZED_WINDOW: usize = 512;
+/// The most requests of one call without a result: those of one round trip, and as many that are ready to follow.
+const MAX_REQUESTS: usize = 2000;
+/// The same at a read port, if the caller has limited room. Only replies show sizes there.
+const MAX_UNSIZED_REQUESTS: usize = 256;
 /// The caller is woken once for this many reads, because waking another thread costs more than a reply.
 const READS_PER_WAKEUP: usize = 128;
-/// With fewer reads in a call, batches of `exists` save too little to risk downloading large data.
-const MIN_BATCHED_STATS: usize = 64;
-/// The most reads of data or children that are sent regardless of the network's speed. More could fill a slow link,
-/// even if they fit the bound.
-const MAX_UNPACED_READS: usize = 2;
-/// The bytes of a read in a multi-read, without its path.
-const READ_OVERHEAD: usize = 16;
-
-/// A read, and the index of its result.
-type IndexedRead = (usize, Read);
+/// The most nodes whose data or children are read regardless of the network's speed. More could fill a slow link.
+const MAX_UNPACED_NODES: usize = 2;
 
 /// Executes `reads`. `request` has their deadline and session.
 pub(super) fn read_many(
@@ -46,262 +33,277 @@ pub(super) fn read_many(
     reads: Vec<Read>,
     mut request: Request,
 ) -> Pending<Reply> {
+    let nodes = reads.chunk_by(|one, other| one.path() == other.path());
     let may_fill_link =
-        count_gets(&reads) + count_lists(&reads) > MAX_UNPACED_READS || request.is_pipelined;
-    request.scheduling = match request.scheduling {
-        other if request.batching == Batching::AtOnce => other,
+        nodes.filter(|it| !it.iter().all(is_exists)).nth(MAX_UNPACED_NODES).is_some();
+    request.bulk.scheduling = match request.bulk.scheduling {
+        other if request.bulk.batching == Batching::AtOnce => other,
         _ if reads.len() > limits.nodes() => Scheduling::Scan,
-        Scheduling::Scan if !may_fill_link => Scheduling::Short,
+        Scheduling::Scan if !may_fill_link && request.bulk.node_size.is_none() => Scheduling::Short,
         other => other,
     };
-    let is_scan = request.scheduling == Scheduling::Scan;
-    let timeout = request.deadline().remaining();
-    let mut call = ReadMany {
-        batches_stats: is_scan && request.node_size.is_none() && reads.len() >= MIN_BATCHED_STATS,
-        results: vec![Err(request.error(ErrorKind::Unexpected)); reads.len()],
-        unsent: reads.into_iter().enumerate().collect(),
-        singles: VecDeque::new(),
-        sent: VecDeque::new(),
-        sent_reads: 0,
-        queue,
-        limits,
-    };
-    let repeats = if is_scan { call.take_repeats() } else { Vec::new() };
-    // Requests must be queued before this function returns.
-    call.fill(&request);
-    Pending::new(async move {
-        while let Some((parts, last)) = call.next_group() {
-            let reply = (&mut *last).await;
-            if request.has_timeout_per_reply && !reply.as_ref().is_err_and(Error::is_unavailable) {
-                request = request.with_timeout(timeout);
-            }
-            // The reply is put back, so that the loop accepts all parts in their order.
-            *last = Pending::ready(reply);
-            for _ in 0..parts {
-                let Some((part, reply)) = call.sent.pop_front() else { break };
-                let reply = reply.await;
-                if reply.as_ref().is_err_and(|err| err.kind() == SPLIT) {
-                    // The driver has rejected a batch, so the remaining ones are formed without assumptions about
-                    // sizes.
-                    request.node_size = None;
-                    request.unseen_names = None;
-                    call.batches_stats = false;
-                }
-                call.accept(part, reply);
-            }
-            call.fill(&request);
-        }
-        for (index, first) in repeats {
-            if let Some(result) = call.results.get(first).cloned() {
-                call.store(index, result);
-            }
-        }
-        Ok(Reply::Many(call.results))
-    })
-}
-
-/// The reads of one request.
-enum Part {
-    Single(IndexedRead),
-    Batch(Vec<IndexedRead>),
-}
-
-impl Part {
-    fn reads(&self) -> usize {
-        match self {
-            Part::Single(_) => 1,
-            Part::Batch(reads) => reads.len(),
-        }
+    if request.bulk.scheduling != Scheduling::Scan || limits.pace().is_some() {
+        // Requests must be queued before this function returns.
+        return Pending::new(ReadMany::start(queue, limits, reads, request).finish());
     }
+    // How a scan begins depends on its server.
+    let connected = queue.push(request.subrequest(Op::Session, request.path.clone()));
+    Pending::new(async move {
+        match connected.await {
+            Ok(_) => ReadMany::start(queue, limits, reads, request).finish().await,
+            Err(err) => {
+                Ok(Reply::Many(reads.iter().map(|read| Err(error_of(read, &err))).collect()))
+            }
+        }
+    })
 }
 
 /// One call of `read_many`.
 struct ReadMany {
     queue: CallQueue,
     limits: Arc<ReadLimits>,
-    /// Whether stats are queued in batches even where the driver must send them as single requests.
-    batches_stats: bool,
-    unsent: VecDeque<IndexedRead>,
-    /// Unsent reads that must not be in a batch.
-    singles: VecDeque<IndexedRead>,
-    sent: VecDeque<(Part, Pending<Reply>)>,
-    /// The number of reads in `sent`.
-    sent_reads: usize,
+    /// What all its requests have in common.
+    template: Request,
+    batcher: Batcher,
+    /// For each read of the caller, its position in `batcher`.
+    positions: Vec<usize>,
+    /// The most reads in one request, apart from the limit of the connection.
+    max_length: usize,
+    max_requests: usize,
+    /// Whether the server has refused a multi-read.
+    is_refused: bool,
+    sent: VecDeque<(Batch, Pending<Reply>)>,
     results: Vec<Result<ReadReply>>,
 }
 
 impl ReadMany {
-    /// Removes repeated reads, and returns the index of each with the index of the first equal read.
-    ///
-    /// Bulk reads have little room to grow, and one write would enlarge the replies to all repetitions.
-    fn take_repeats(&mut self) -> Vec<(usize, usize)> {
-        let mut firsts = HashMap::with_capacity(self.unsent.len());
-        let mut repeats = Vec::new();
-        self.unsent.retain(|(index, read)| {
-            let first = *firsts.entry(read.clone()).or_insert(*index);
-            if first != *index {
-                repeats.push((*index, first));
+    fn start(
+        queue: CallQueue,
+        limits: Arc<ReadLimits>,
+        reads: Vec<Read>,
+        template: Request,
+    ) -> Self {
+        let is_scan = template.bulk.scheduling == Scheduling::Scan;
+        let (positions, reads) =
+            if is_scan { without_repeats(reads) } else { ((0..reads.len()).collect(), reads) };
+        let gets = reads.iter().filter(|read| matches!(read, Read::Get(_))).count();
+        let max_length = match template.bulk.batching {
+            Batching::AtOnce => MultiReadLimits::DEFAULT.reads,
+            _ if is_scan => usize::MAX,
+            // A reply arrives whole, so large nodes on a slow link would all miss a fixed deadline together.
+            // The driver merges them while nodes are small.
+            _ if gets > MAX_UNPACED_NODES && !template.bulk.has_timeout_per_reply => 1,
+            _ => limits.nodes_per_request(),
+        };
+        let results = vec![Err(template.error(ErrorKind::TooLarge)); reads.len()];
+        let mut batcher = Batcher::new(reads, &limits);
+        let mut max_requests = MAX_REQUESTS;
+        if let Some(pace) = limits.pace().filter(|_| is_scan) {
+            batcher.limit(template.bulk.room);
+            match template.bulk.node_size {
+                Some(size) => batcher.assume(size),
+                None if pace.is_read_port => batcher.assume(NodeSize::default()),
+                None => batcher.sample(pace.sample, fastrand::shuffle),
             }
-            first == *index
-        });
-        repeats
+            if pace.is_read_port && template.bulk.room.is_some() && gets > 0 {
+                max_requests = MAX_UNSIZED_REQUESTS;
+            }
+        }
+        let sent = VecDeque::new();
+        let mut call = ReadMany {
+            queue,
+            limits,
+            template,
+            batcher,
+            positions,
+            max_length,
+            max_requests,
+            is_refused: false,
+            sent,
+            results,
+        };
+        call.fill();
+        call
     }
 
-    /// Queues requests until the window is full.
-    fn fill(&mut self, template: &Request) {
-        let lengths = self.lengths(template);
-        let window = if self.queue.is_crowded() {
-            // Only the minimum below remains, which leaves room for other calls.
-            0
-        } else if template.batching == Batching::AtOnce {
-            WINDOW
-        } else if lengths.unknown > 1 && template.node_size.is_none() {
-            UNSIZED_WINDOW
-        } else {
-            WINDOW
-        };
-        while self.sent_reads < window.max(self.limits.nodes())
-            && let Some(part) = self.next_part(template, lengths)
-        {
-            let request = match &part {
-                Part::Single((_, read)) => template.subrequest(read.op(), read.path().clone()),
-                Part::Batch(batch) => {
-                    let reads: Vec<_> = batch.iter().map(|(_, read)| read.clone()).collect();
-                    let path = reads.first().map_or(&template.path, Read::path).clone();
-                    template.subrequest(Op::ReadMany(reads), path)
+    /// Awaits all replies, and returns them in the order of the caller's reads.
+    fn finish(mut self) -> impl Future<Output = Result<Reply>> {
+        let timeout = self.template.deadline().remaining();
+        async move {
+            while let Some((count, last)) = self.next_group() {
+                let reply = (&mut *last).await;
+                let is_alive = !reply.as_ref().is_err_and(Error::is_unavailable);
+                // The reply is put back, so that the loop accepts all in their order.
+                *last = Pending::ready(reply);
+                if self.template.bulk.has_timeout_per_reply && is_alive {
+                    self.template = self.template.with_timeout(timeout);
                 }
-            };
-            self.sent_reads += part.reads();
-            self.sent.push_back((part, self.queue.push(request)));
+                for _ in 0..count {
+                    let Some((batch, reply)) = self.sent.pop_front() else { break };
+                    self.accept(batch, reply.await);
+                }
+                self.fill();
+            }
+            if self.positions.len() == self.results.len() {
+                return Ok(Reply::Many(self.results));
+            }
+            let results = self.positions.iter().filter_map(|at| self.results.get(*at).cloned());
+            Ok(Reply::Many(results.collect()))
         }
     }
 
-    /// Returns how many parts are accepted together next, and the reply to the last of them.
+    /// Returns the pace of a scan. Other calls are queued at once, and the driver counts their nodes with the largest size.
+    fn pace(&self) -> Pace {
+        match self.limits.pace().filter(|_| self.template.bulk.scheduling == Scheduling::Scan) {
+            Some(pace) => Pace { max_length: pace.max_length.min(self.max_length), ..pace },
+            None => Pace {
+                window: usize::MAX,
+                sample: 0,
+                max_length: self.max_length,
+                is_read_port: false,
+            },
+        }
+    }
+
+    /// Queues requests until the window is full.
+    fn fill(&mut self) {
+        let pace = self.pace();
+        let keeps_lists = !self.is_refused && self.limits.pace().is_none_or(|it| it.max_length > 1);
+        // A crowded queue must keep room for other calls.
+        let max_requests =
+            if self.queue.is_crowded() { self.limits.nodes() } else { self.max_requests };
+        while self.sent.len() < max_requests
+            && let Some(batch) = self.batcher.next(pace)
+        {
+            let read = |position: &usize| self.batcher.reads.get(*position);
+            let (op, first, bytes) = match &batch {
+                Batch::Sample(node) => (Op::Exists(LeaveWatch::No), read(&node.start), 0),
+                Batch::Reads(positions, bytes) => {
+                    let op = match Vec::from_iter(positions.iter().filter_map(read))[..] {
+                        // A lone list stays a batch, because a plain `children` can be merged only with the data of its node.
+                        [read @ Read::Children(_)] if keeps_lists => {
+                            Op::ReadMany(vec![read.clone()])
+                        }
+                        [read] => read.op(),
+                        ref reads => Op::ReadMany(reads.iter().copied().cloned().collect()),
+                    };
+                    (op, positions.first().and_then(read), *bytes)
+                }
+            };
+            let path = first.map_or(&self.template.path, Read::path).clone();
+            let bytes = (self.template.bulk.scheduling == Scheduling::Scan).then_some(bytes);
+            let reply = self.queue.push_sized(self.template.subrequest(op, path), bytes);
+            self.sent.push_back((batch, reply));
+        }
+    }
+
+    /// Returns how many requests are accepted together next, and the reply to the last of them.
     fn next_group(&mut self) -> Option<(usize, &mut Pending<Reply>)> {
+        let max_bytes = self.pace().window / REQUESTS_PER_WINDOW;
         let mut reads = 0;
-        let full = self.sent.iter().position(|(part, _)| {
-            reads += part.reads();
-            reads >= READS_PER_WAKEUP
+        let mut bytes = 0;
+        let full = self.sent.iter().position(|(batch, _)| {
+            match batch {
+                Batch::Sample(_) => reads += 1,
+                Batch::Reads(positions, expected) => {
+                    reads += positions.len();
+                    bytes += expected;
+                }
+            }
+            reads >= READS_PER_WAKEUP || bytes >= max_bytes
         });
         let last = full.or(self.sent.len().checked_sub(1))?;
         self.sent.get_mut(last).map(|(_, reply)| (last + 1, reply))
     }
 
-    /// Returns the batch lengths of the connection, adjusted for this call.
-    fn lengths(&self, template: &Request) -> BatchLengths {
-        let mut lengths = self.limits.batch_lengths();
-        if template.batching == Batching::AtOnce {
-            lengths.unknown = MultiReadLimits::DEFAULT.reads;
-        } else if template.scheduling != Scheduling::Scan {
-            // A reply arrives whole, so large nodes on a slow link would all miss a fixed deadline together.
-            // The driver merges them while nodes are small.
-            let gets = self.unsent.iter().filter(|(_, read)| matches!(read, Read::Get(_))).count();
-            lengths.unknown = if gets > MAX_UNPACED_READS && !template.has_timeout_per_reply {
-                1
-            } else {
-                self.limits.nodes_per_request()
-            };
-            lengths.sized = lengths.unknown;
-        }
-        if self.results.len() < MIN_BATCHED_STATS {
-            lengths.presumed_small = 1;
-        }
-        lengths
-    }
-
-    /// Takes the reads for the next request: as many as fit into one batch, but at least one.
-    fn next_part(&mut self, template: &Request, lengths: BatchLengths) -> Option<Part> {
-        if let Some(read) = self.singles.pop_front() {
-            return Some(Part::Single(read));
-        }
-        let mut count = 0;
-        let mut max_count = usize::MAX;
-        // A batch that has only stats may be longer than `max_count`. Any other read sets this limit to 0.
-        let mut max_stats = lengths.sized.min(self.limits.nodes_per_request());
-        let mut bytes = 0;
-        for (_, read) in &self.unsent {
-            max_count = max_count.min(lengths.with(read, template.node_size));
-            bytes += read.path().as_str().len() + READ_OVERHEAD;
-            if !self.batches_stats || !is_exists(read) {
-                max_stats = 0;
+    /// Stores the results in the `reply` to `batch`. Reads that need another attempt become unsent again.
+    fn accept(&mut self, batch: Batch, reply: Result<Reply>) {
+        let positions = match batch {
+            Batch::Sample(node) => {
+                let stat = if let Ok(Reply::Exists(stat, _)) = &reply { *stat } else { None };
+                self.batcher.sampled(node.clone(), stat.as_ref());
+                if self.batcher.wants_only_stats() {
+                    self.store(node.start, |read| {
+                        read.reply(reply.map_err(|err| error_of(read, &err))?)
+                    });
+                }
+                return;
             }
-            let is_full = count >= max_count.max(max_stats) || bytes > self.limits.request_bytes();
-            if count > 0 && is_full {
-                break;
+            Batch::Reads(positions, bytes) => {
+                self.batcher.replied(bytes);
+                positions
             }
-            count += 1;
-        }
-        // A lone list stays a batch, because a plain `children` can be merged only with the data of its node.
-        let (_, first) = self.unsent.front()?;
-        if count == 1 && !matches!(first, Read::Children(_)) {
-            return self.unsent.pop_front().map(Part::Single);
-        }
-        Some(Part::Batch(self.unsent.drain(..count).collect()))
-    }
-
-    /// Stores the results in the `reply` to `part`. Reads that need another attempt become unsent again.
-    fn accept(&mut self, part: Part, reply: Result<Reply>) {
-        self.sent_reads -= part.reads();
-        let batch = match part {
-            Part::Single((index, read)) => {
-                return self.store(index, reply.and_then(|it| read.reply(it)));
-            }
-            Part::Batch(batch) => batch,
         };
         match reply {
             Ok(Reply::Many(found)) => {
-                for ((index, read), result) in batch.into_iter().zip(found) {
+                for (position, result) in positions.into_iter().zip(found) {
                     // In a multi-read, `exists` needs `READ`. Older servers allow a single `exists` without it.
-                    if is_exists(&read) && result.as_ref().is_err_and(is_denial) {
-                        self.singles.push_back((index, read));
+                    if result.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoAuth)
+                        && self.batcher.reads.get(position).is_some_and(is_exists)
+                    {
+                        self.batcher.repeat_alone([position]);
                     } else {
-                        self.store(index, result);
+                        self.store(position, |_| result);
                     }
                 }
             }
-            Err(err) if err.kind() == SPLIT => self.restart_at(batch),
+            Ok(reply) => {
+                self.store(positions.first().copied().unwrap_or(0), |read| read.reply(reply))
+            }
             // Servers before 3.6 have no multi-read, and Keeper gets none.
-            Err(err) if err.kind() == ErrorKind::Unsupported => {
-                self.restart_at(batch);
-                self.singles.append(&mut self.unsent);
+            Err(err) if !self.is_refused && err.kind() == ErrorKind::Unsupported => {
+                self.restart_singly(positions)
             }
             Err(err) => {
-                for (index, read) in batch {
-                    self.store(index, Err(err.clone().with_op(read.name()).at(read.path())));
-                }
+                positions
+                    .into_iter()
+                    .for_each(|at| self.store(at, |read| Err(error_of(read, &err))));
             }
-            // The results keep their initial error `Unexpected`.
-            Ok(_) => {}
         }
     }
 
-    /// Makes `batch` and all reads behind it unsent again. Recipes rely on the order of the reads.
-    fn restart_at(&mut self, mut batch: Vec<IndexedRead>) {
-        for (part, _) in self.sent.drain(..) {
-            match part {
-                Part::Single(read) => batch.push(read),
-                Part::Batch(reads) => batch.extend(reads),
+    /// Makes the reads at `positions` and all behind them unsent again. Recipes rely on the order of their reads.
+    fn restart_singly(&mut self, mut positions: Vec<usize>) {
+        for (batch, _) in self.sent.drain(..) {
+            if let Batch::Reads(later, bytes) = batch {
+                self.batcher.replied(bytes);
+                positions.extend(later);
             }
         }
-        self.sent_reads = 0;
-        for read in batch.into_iter().rev() {
-            self.unsent.push_front(read);
-        }
+        self.batcher.put_back(positions);
+        self.max_length = 1;
+        self.is_refused = true;
     }
 
-    fn store(&mut self, index: usize, result: Result<ReadReply>) {
-        if let Some(place) = self.results.get_mut(index) {
-            *place = result;
-        }
+    fn store(&mut self, position: usize, result_of: impl FnOnce(&Read) -> Result<ReadReply>) {
+        let read = self.batcher.reads.get(position);
+        let Some((read, place)) = read.zip(self.results.get_mut(position)) else { return };
+        *place = result_of(read);
+        self.batcher.note(position, place.as_ref().map_or(0, ReadReply::transferred_bytes));
     }
 }
 
-fn is_exists(read: &Read) -> bool {
-    matches!(read, Read::Exists(_))
+fn error_of(read: &Read, err: &Error) -> Error {
+    err.clone().with_op(read.name()).at(read.path())
 }
 
-fn is_denial(err: &Error) -> bool {
-    err.kind() == ErrorKind::NoAuth
+/// Returns the new position of each of `reads`, and those that remain without their repetitions.
+///
+/// One write would enlarge the replies to all repetitions, and each would have its own copy in a multi-read.
+pub(super) fn without_repeats(reads: Vec<Read>) -> (Vec<usize>, Vec<Read>) {
+    let mut firsts = HashMap::with_capacity(reads.len());
+    let mut positions = Vec::with_capacity(reads.len());
+    for read in &reads {
+        let next = firsts.len();
+        positions.push(*firsts.entry(read).or_insert(next));
+    }
+    let mut distinct = Vec::with_capacity(firsts.len());
+    for (read, position) in reads.into_iter().zip(&positions) {
+        if *position == distinct.len() {
+            distinct.push(read);
+        }
+    }
+    (positions, distinct)
 }
 
 #[cfg(test)]
@@ -315,30 +317,22 @@ mod tests {
     use crate::model::ZkPath;
 
     #[test]
-    fn the_reads_of_a_returned_batch_stay_ahead_of_later_reads() {
-        for kind in [SPLIT, ErrorKind::Unsupported] {
-            let (queue, mut commands) = CallQueue::new(Arc::new(Meters::new("nyc")));
-            let limits = ReadLimits::new(&SessionOptions::default());
-            limits.set_batch_lengths(BatchLengths { unknown: 15, ..BatchLengths::ALONE });
-            let paths: Vec<_> = (0..200).map(|n| ZkPath::new(format!("/{n}")).unwrap()).collect();
-            let reads = paths.iter().cloned().map(Read::Get).collect();
-            let request = Request::new(Op::ReadMany(Vec::new()), ZkPath::root());
-            let mut call = read_many(queue, limits.clone(), reads, request);
-            let Ok(Command::Call(mut first)) = commands.try_recv() else { panic!("no call") };
-            limits.set_batch_lengths(BatchLengths::ALONE);
-            first.respond(Err(kind.into()));
-            for _ in 0..READS_PER_WAKEUP / 15 {
-                let Ok(Command::Call(mut later)) = commands.try_recv() else { panic!("no call") };
-                later.respond(Ok(Reply::Many(Vec::new())));
-            }
-            assert!((&mut call).now_or_never().is_none());
-            let mut queued = Vec::new();
-            while let Ok(Command::Call(job)) = commands.try_recv() {
-                if !job.is_withdrawn() {
-                    queued.extend(job.request.paths().into_iter().cloned());
-                }
-            }
-            assert_eq!(queued, paths, "{kind:?}");
+    fn the_reads_of_a_rejected_batch_stay_ahead_of_later_reads() {
+        let (queue, mut commands) = CallQueue::new(Arc::new(Meters::new("nyc")));
+        let limits = ReadLimits::new(&SessionOptions::default());
+        let paths: Vec<_> = (0..32).map(|n| ZkPath::new(format!("/{n}")).unwrap()).collect();
+        let reads = paths.iter().cloned().map(Read::Children).collect();
+        let request = Request::new(Op::ReadMany(Vec::new()), ZkPath::root());
+        let mut call = read_many(queue, limits, reads, request);
+        for reply in [Err(ErrorKind::Unsupported.into()), Ok(Reply::Many(Vec::new()))] {
+            let Ok(Command::Call(mut batch)) = commands.try_recv() else { panic!("no call") };
+            batch.respond(reply);
         }
+        assert!((&mut call).now_or_never().is_none());
+        let mut queued = Vec::new();
+        while let Ok(Command::Call(job)) = commands.try_recv() {
+            queued.extend(job.request.paths().into_iter().cloned());
+        }
+        assert_eq!(queued, paths);
     }
 }

@@ -211,7 +211,8 @@ impl Drop for CellMembership {
 fn list_deletes(conn: &dyn Conn, region: &ZkPath) -> Pending<Vec<Request>> {
     // `is_release` orders these requests after the earlier calls of all tasks, so the list has the nodes that those
     // calls create. Both are queued before this function returns.
-    let ask = |op| conn.call(Request { is_release: true, ..cleanup_request(op, region.clone()) });
+    let ask =
+        |op| conn.call(cleanup_request(op, region.clone()).with(|new| new.order.is_release = true));
     let session = ask(Op::Session);
     let paths = ask(Op::Ephemerals);
     Pending::new(async move {

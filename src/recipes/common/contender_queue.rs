@@ -44,9 +44,8 @@ use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
-    Acl, BindingPin, Children, CreateOptions, DEFAULT_TIMEOUT, DirectoryKind, Error, ErrorKind,
-    Lease, LeaveWatch, Mode, Moment, Node, Op, Reply, Request, Result, Session, Stat, ZkPath,
-    if_exists,
+    Acl, Children, CreateOptions, DEFAULT_TIMEOUT, DirectoryKind, Error, ErrorKind, Lease,
+    LeaveWatch, Mode, Moment, Node, Op, Reply, Request, Result, Session, Stat, ZkPath, if_exists,
 };
 use crate::runtime::backoff;
 
@@ -138,7 +137,7 @@ impl ContenderQueue {
     async fn predict_verdict(&self, limit: &WaitLimit) -> Result<Verdict> {
         // No cache may serve this read, because a stale holder would prevent the attempt.
         let list = Request::new(Op::Children(LeaveWatch::No), limit.path.clone());
-        let listed = self.conn.call(list.pinned(&BindingPin::default())).await;
+        let listed = self.conn.call(list.for_decision()).await;
         let Some(Reply::Children(children, _)) = if_exists(listed)? else {
             return Ok(Verdict::Hold);
         };

@@ -10,8 +10,8 @@ use crate::conn::root::shows_node;
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
-    Acl, BindingPin, CreateOptions, DirectoryIntent, DirectoryKind, ErrorKind, LeaveWatch, Mode,
-    Op, Position, Request, Result, Stat, TemporaryDirectory, Version, ZkPath,
+    Acl, CreateOptions, DirectoryIntent, DirectoryKind, ErrorKind, LeaveWatch, Mode, Op, Position,
+    Request, Result, Stat, TemporaryDirectory, Version, ZkPath,
 };
 use crate::runtime::background::Detached;
 use crate::tree;
@@ -30,7 +30,7 @@ pub(crate) async fn check_root(conn: &dyn Conn, path: &ZkPath) -> Result<bool> {
     // This read fails for a missing chroot, which may be a typo, and for the missing root of a cell unless the ensemble
     // is empty. It is pinned, because it decides a write.
     let exists = Request::new(Op::Exists(LeaveWatch::No), path.clone());
-    let is_found = shows_node(conn.call(exists.pinned(&BindingPin::default())).await)?;
+    let is_found = shows_node(conn.call(exists.for_decision()).await)?;
     Ok(is_found || path.is_root())
 }
 
@@ -65,7 +65,7 @@ pub(crate) async fn make_temporary(
     let own = Some(dir.clone()).filter(|dir| !Position::of(dir).is_shared());
     let marking = CallbackConn(Arc::new(move |mut request: Request| {
         if matches!(request.op, Op::Create { .. }) && own.as_ref() == Some(&request.path) {
-            request.directory = DirectoryIntent::Create(temporary.clone());
+            request.ownership.directory = DirectoryIntent::Create(temporary.clone());
         }
         inner.call(request)
     }));

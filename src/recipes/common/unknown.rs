@@ -11,8 +11,8 @@ use super::node_names::{ContenderName, LockRole, distance, stem};
 use super::retry::LONG_PAUSE;
 use super::waiter::{Waiter, Woken};
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{ErrorKind, ReadReply, Result, Stat, ZkPath};
-use crate::tree::stats::stats;
+use crate::model::{ErrorKind, Read, ReadReply, Result, Stat, ZkPath};
+use crate::tree::read::read_batch;
 
 /// A child that counts as a contender because it is ephemeral.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,7 +59,7 @@ pub(super) async fn ephemeral_children(
     names: &[String],
 ) -> Result<Vec<UnknownContender>> {
     let paths: Vec<ZkPath> = names.iter().map(|name| dir.child(name)).collect();
-    let replies = stats(conn, &paths).await;
+    let replies = read_batch(conn, paths.iter().cloned().map(Read::Exists).collect()).await?;
     let mut unknown = Vec::new();
     for (path, reply) in paths.into_iter().zip(replies) {
         match reply {

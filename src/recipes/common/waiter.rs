@@ -13,8 +13,8 @@ use crate::conn::engine::owned_node::{Created, OwnedNode};
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt, Pending, lease_from};
 use crate::model::{
-    BindingPin, DEFAULT_TIMEOUT, Error, ErrorKind, Lease, LeaseFrom, Op, Reply, Request, Result,
-    Session, Stat, ZkPath,
+    DEFAULT_TIMEOUT, Error, ErrorKind, Lease, LeaseFrom, Op, Reply, Request, Result, Session, Stat,
+    ZkPath,
 };
 use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff;
@@ -275,7 +275,7 @@ pub(crate) fn with_long_timeout(conn: &ScopedConn, session: &Session) -> ScopedC
 
 /// Returns the session in which the caller is going to write `path`. A read server refuses that at once.
 pub(crate) async fn session_for_writes(conn: &dyn Conn, path: &ZkPath) -> Result<Session> {
-    session_of(conn, Request::new(Op::Session, path.clone()).pinned(&BindingPin::default())).await
+    session_of(conn, Request::new(Op::Session, path.clone()).for_decision()).await
 }
 
 /// Fails at once if `path` is at a read server. Recipes call it if they read before their first write.
@@ -285,13 +285,13 @@ pub(crate) async fn check_writable(conn: &dyn Conn, path: &ZkPath) -> Result<()>
 
 /// Sends the `sync` before a read that decides a write to `path`. A read server refuses that at once.
 pub(crate) fn sync_for_writes(conn: &dyn Conn, path: &ZkPath) -> Pending<Reply> {
-    conn.call(Request::new(Op::Sync, path.clone()).pinned(&BindingPin::default()))
+    conn.call(Request::new(Op::Sync, path.clone()).for_decision())
 }
 
 /// Like [`session_for_writes`] for `limit.path`, by the deadline of `limit`.
 pub(crate) async fn wait_for_session(conn: &ScopedConn, limit: &WaitLimit) -> Result<Session> {
     let request = Request::new(Op::Session, limit.path.clone()).no_later_than(limit.deadline);
-    session_of(conn, request.pinned(&BindingPin::default())).await
+    session_of(conn, request.for_decision()).await
 }
 
 async fn session_of(conn: &dyn Conn, request: Request) -> Result<Session> {

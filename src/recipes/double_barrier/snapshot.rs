@@ -2,11 +2,11 @@
 
 use super::READY;
 use super::round::{MemberData, Ready};
-use crate::conn::{Conn, ConnExt};
-use crate::model::{ReadReply, Result, ZkPath, if_exists};
+use crate::conn::{Conn, ConnExt, LARGE_NODE_BYTES};
+use crate::model::{Read, ReadReply, Result, ZkPath, if_exists};
 use crate::recipes::barrier_state::{BarrierParty, BarrierState};
 use crate::recipes::common::{Json, read_nodes};
-use crate::tree::stats::{is_large, stats};
+use crate::tree::read::read_batch;
 
 /// Reads the double barrier at `dir`. Returns `None` if it has neither a `ready` node nor a member from this
 /// crate.
@@ -22,9 +22,9 @@ pub(crate) async fn read_double_snapshot(
     let all: Vec<ZkPath> = children.names.iter().map(|name| dir.child(name)).collect();
     // `dir` may be any directory, such as one of files.
     let mut paths = Vec::new();
-    for (stat, path) in stats(conn, &all).await.into_iter().zip(all) {
-        let is_file =
-            matches!(stat, Ok(ReadReply::Exists(Some(it))) if is_large(&it) && !it.is_ephemeral());
+    let stats = read_batch(conn, all.iter().cloned().map(Read::Exists).collect()).await?;
+    for (stat, path) in stats.into_iter().zip(all) {
+        let is_file = matches!(stat, Ok(ReadReply::Exists(Some(it))) if it.data_bytes() > LARGE_NODE_BYTES && !it.is_ephemeral());
         if !is_file || path.name() == READY {
             paths.push(path);
         }

@@ -481,7 +481,7 @@ async fn read_at_once(
     reads: Vec<Read>,
 ) -> Result<Vec<Result<ReadReply>>> {
     let request = Request::new(Op::ReadMany(reads), path.clone());
-    match conn.call(Request { batching: Batching::AtOnce, ..request }).await? {
+    match conn.call(request.with(|new| new.bulk.batching = Batching::AtOnce)).await? {
         Reply::Many(replies) => Ok(replies),
         _ => Err(Error::unexpected_reply("take", path)),
     }

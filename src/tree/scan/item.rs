@@ -1,23 +1,21 @@
 //! `ScanItem`: one entry in the queue of a scan.
 //!
 //! ```text
-//! Unread ──▶ Unlisted ──▶ Done, followed by a new item for its children (Names or Cells)
-//!    └──▶ Done, if the node has no children, is at the depth limit, or cannot be read
+//! Unread ──▶ Sized ──▶ Unlisted ──▶ Done, followed by a new item for its children (Names or Cells)
 //! ```
+//!
+//! An item skips the states that it does not need, and is `Done` after any error.
 
 use std::vec;
 
 use super::{Entry, OPERATION};
-use crate::conn::Pending;
-use crate::model::{Children, Error, ErrorKind, Moment, Result, ZkPath};
+use crate::model::{Error, ErrorKind, Result, ZkPath};
 use crate::tree::MAX_ATTEMPTS;
 
 pub(super) struct ScanItem {
     pub(super) path: ZkPath,
     pub(super) depth: usize,
     pub(super) state: ItemState,
-    /// The request for its children, while a step waits for it.
-    pub(super) list: Option<Pending<Children>>,
     /// How often the ACL has changed while the node was read.
     conflicts: u32,
 }
@@ -25,8 +23,10 @@ pub(super) struct ScanItem {
 /// How far the node of an item has been read.
 pub(super) enum ItemState {
     Unread,
-    /// The node was read at this time, and its children are not listed yet.
-    Unlisted(Entry, Moment),
+    /// Its stat was read, with its ACL if the scan needs that, but not its data.
+    Sized(Entry),
+    /// The node was read, and its children are not listed yet.
+    Unlisted(Entry),
     /// The children that have no place in the queue yet.
     Names(vec::IntoIter<String>),
     /// The children of `/zk`, which get their own scans.
@@ -36,7 +36,7 @@ pub(super) enum ItemState {
 
 impl ScanItem {
     pub(super) fn unread(path: ZkPath, depth: usize) -> Self {
-        ScanItem { path, depth, state: ItemState::Unread, list: None, conflicts: 0 }
+        ScanItem { path, depth, state: ItemState::Unread, conflicts: 0 }
     }
 
     /// Whether the item needs no further step.
@@ -47,7 +47,7 @@ impl ScanItem {
     /// The size of the data that it holds.
     pub(super) fn bytes(&self) -> usize {
         match &self.state {
-            ItemState::Unlisted(entry, _) | ItemState::Done(Ok(entry)) => entry.data.len(),
+            ItemState::Unlisted(entry) | ItemState::Done(Ok(entry)) => entry.data.len(),
             _ => 0,
         }
     }

@@ -1,6 +1,6 @@
 //! Reads a subtree as a stream of nodes, in bounded memory.
 //!
-//! Each cell has its own [`ScanQueue`], so that it neither waits for another cell nor competes for the window.
+//! Each cell has its own [`ScanQueue`], so that it neither waits for another cell nor competes for memory.
 
 mod item;
 mod queue;
@@ -18,21 +18,19 @@ use self::item::ScanItem;
 use self::queue::ScanQueue;
 use super::concat::concat;
 use super::owning::owning;
-use super::read::{MAX_PENDING_BYTES, NODES_PER_ROUND_TRIP, read_each};
+use super::read::{BATCH_ROOM, MAX_BATCH_NODES, read_all};
 use crate::cells::Cells;
 use crate::conn::Conn;
 use crate::model::{
-    Acl, Allowance, Error, ErrorKind, IntoPath, Mode, Node, Read, ReadReply, Result, Stat, ZkPath,
+    Acl, Error, ErrorKind, IntoPath, Mode, Node, NodeSize, Read, ReadReply, Result, Stat, ZkPath,
 };
 
-/// The most nodes that a scan reads ahead of its caller.
-const MAX_WINDOW: usize = 8000;
-/// With this much data waiting, a scan that does not know the sizes of its nodes cancels its other reads.
-const MAX_UNSIZED_BYTES: usize = 2 * MAX_PENDING_BYTES;
 /// How many cells are read at the same time.
 const MAX_CONCURRENT_CELLS: usize = 64;
-/// If more cells than this are read, their windows are smaller, so that they have no more nodes together.
-const MAX_FULL_WINDOWS: usize = 4;
+/// If more cells than this are read, their batches are smaller, so that they have no more nodes and data together.
+const MAX_FULL_BATCHES: usize = 4;
+/// The most nodes in a batch of a search. Many run at once, and most stop early.
+const MAX_SEARCH_NODES: usize = 8192;
 
 const OPERATION: &str = "scan";
 
@@ -121,7 +119,7 @@ pub struct ScanOptions {
     /// The result can then include childless nodes that the session may not read: on servers before 3.8.4 and 3.9.2,
     /// or with ACLs and the `ADMIN` permission.
     pub only_stats: bool,
-    /// The most nodes that are read at once, for a caller that limits its rate. Default and maximum: 8,000.
+    /// The most nodes that are read at once, for a caller that limits its rate. Default and maximum: 32,768.
     #[doc(hidden)] // The tools limit their rate with it. Rounds are not part of the API.
     pub max_round: Option<usize>,
     /// The absolute paths of subtrees that are left out.
@@ -170,10 +168,9 @@ impl ScanOptions {
 /// Each node comes before its children, and siblings are sorted. The stream keeps `conn`, so it borrows nothing. To
 /// scan all cells of a `MetaConn`, start at `/zk`.
 ///
-/// The result is not a snapshot. Apart from one list of children for each level of the tree, its memory is bounded:
-/// for each level of a cell, it sends no further read once 8 to 12 MiB wait for the caller. Large nodes reach that at
-/// once, and the [reads in flight](crate::promises#load-on-servers) add to it. Those include the lists of a level of up to
-/// 32 nodes; long ones are dropped, and requested again in their turn.
+/// The result is not a snapshot. The scan reads ahead in batches of up to 32,768 nodes and about 16 MiB, so it yields its
+/// nodes in bursts, and reads nothing while the caller pauses. For each level of a cell, memory holds one batch and one list
+/// of children. A batch can have two or three times as much data if it finds large nodes among many small ones.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -214,12 +211,8 @@ fn scan_owned(conn: Box<dyn Conn>, path: Result<ZkPath>, options: ScanOptions) -
 
 /// Like [`scan()`], for several subtrees of a borrowed connection.
 ///
-/// For each level of the tree, memory holds one list of children and at most 8,000 nodes, with about 4 MiB of data.
-/// That is an estimate from the sizes of earlier nodes. At the start, and if later nodes are larger, it reads up to
-/// 8 MiB more, or 4 MiB with ACLs.
-///
-/// Up to 64 cells are read in parallel, with 32,000 nodes per level together. They share 64 MiB for the nodes that
-/// they read before their turn. Each can exceed its share by one window, so 32 cells with large nodes can take 450 MB.
+/// Up to 64 cells are read in parallel, with the memory of four batches together. They share another 64 MiB for the nodes
+/// that they read before their turn.
 pub fn scan_all(conn: &dyn Conn, roots: Vec<ZkPath>, options: ScanOptions) -> EntryStream<'_> {
     Scan { conn, options: Arc::new(options), filter: None }.start(roots, 0)
 }
@@ -271,19 +264,15 @@ impl<'a> Scan<'a> {
             .chunk_by(|one, other| Cells::cell_of(one).ok() == Cells::cell_of(other).ok())
             .map(<[ZkPath]>::to_vec)
             .collect();
-        let divisor = cells.len().min(MAX_CONCURRENT_CELLS).div_ceil(MAX_FULL_WINDOWS);
+        let divisor = cells.len().min(MAX_CONCURRENT_CELLS).div_ceil(MAX_FULL_BATCHES);
         let scans = cells.into_iter().map(move |roots| {
-            let ScanOptions { max_round, only_stats, acl, .. } = *self.options;
-            let max_window = max_round.unwrap_or(usize::MAX).clamp(1, MAX_WINDOW / divisor);
-            // Each cell has its own allowance, so many cells with large nodes must not all reach it at once.
-            let window = if only_stats || acl || divisor == 1 {
-                max_window
-            } else {
-                max_window.min(NODES_PER_ROUND_TRIP / divisor)
-            };
+            let most = if self.filter.is_some() { MAX_SEARCH_NODES } else { MAX_BATCH_NODES };
+            let max_length = self.options.max_round.unwrap_or(most).clamp(1, most / divisor);
             let roots = roots.into_iter().map(|path| ScanItem::unread(path, depth)).collect();
-            let mut queue = ScanQueue::new(self.clone(), roots, window, max_window);
-            stream::poll_fn(move |cx| queue.poll_next(cx)).boxed()
+            let queue = ScanQueue::new(self.clone(), roots, max_length, BATCH_ROOM / divisor);
+            stream::unfold(queue, |mut queue| async { Some((queue.next().await?, queue)) })
+                .fuse()
+                .boxed()
         });
         concat_scans(scans, MAX_CONCURRENT_CELLS).map(|(_, entry)| entry).boxed()
     }
@@ -297,11 +286,6 @@ impl<'a> Scan<'a> {
     fn wants_data(&self, stat: &Stat) -> bool {
         self.max_data_bytes().is_some_and(|max| stat.data_bytes() <= max)
     }
-
-    /// Returns the room for the data that waits for the caller.
-    fn new_allowance(&self) -> Allowance {
-        Allowance::new(if self.options.acl { MAX_PENDING_BYTES } else { MAX_UNSIZED_BYTES })
-    }
 }
 
 pub(super) fn entry_of(path: &ZkPath, reply: Result<ReadReply>) -> Result<Entry> {
@@ -313,13 +297,14 @@ pub(super) fn entry_of(path: &ZkPath, reply: Result<ReadReply>) -> Result<Entry>
     }
 }
 
-/// Reads `paths`, without ACLs.
-pub(crate) async fn get_all(conn: &dyn Conn, paths: &[ZkPath]) -> Vec<Result<Entry>> {
-    read_entries(conn, paths.iter().cloned().map(Read::Get).collect()).await
-}
-
 /// Returns the node of each `Get` or `Exists`. A missing node is `NoNode` for both.
 pub async fn read_entries(conn: &dyn Conn, reads: Vec<Read>) -> Vec<Result<Entry>> {
-    let replies = read_each(conn, reads.clone(), |request| request).await;
-    reads.iter().zip(replies).map(|(read, reply)| entry_of(read.path(), reply)).collect()
+    read_sized(conn, reads.into_iter().map(|read| (read, None)).collect()).await
+}
+
+/// Like [`read_entries`], with a recent stat for some nodes, which spares the connection a sample.
+pub async fn read_sized(conn: &dyn Conn, reads: Vec<(Read, Option<Stat>)>) -> Vec<Result<Entry>> {
+    let sized = reads.iter().map(|(read, stat)| (read.clone(), stat.as_ref().map(NodeSize::of)));
+    let replies = read_all(conn, sized.collect()).await;
+    reads.iter().zip(replies).map(|((read, _), reply)| entry_of(read.path(), reply)).collect()
 }

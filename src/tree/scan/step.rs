@@ -1,121 +1,232 @@
-//! `Step`: sends the next request for each of some items of a scan, and gives them their replies.
+//! `Step`: sends the next reads for each item of a batch, and gives the items their replies.
 //!
-//! If a scan reads ACLs or leaves out data, the step first learns the sizes of the nodes, and then reads the data that
-//! fits. Otherwise it reads the nodes at once, and the connection stops when the allowance is spent.
+//! If a scan reads ACLs or leaves out data, one step learns the sizes of the nodes, and the next reads their data.
+//! Otherwise the nodes are read at once.
+//!
+//! A list of children comes without a stat, so a read of its node follows it. The sequence counter in that stat is then no
+//! older than the names, and its ACL version shows under which ACL they were listed.
 
-use std::collections::VecDeque;
-use std::future::poll_fn;
-use std::pin::pin;
-
-use tokio::task::coop::has_budget_remaining;
+use futures::stream::{self, StreamExt as _};
 
 use super::item::{ItemState, ScanItem};
-use super::{Entry, MAX_UNSIZED_BYTES, MAX_WINDOW, Scan, entry_of};
+use super::{Entry, Scan, entry_of};
 use crate::cells::Cells;
-use crate::conn::{ConnExt as _, Pending};
+use crate::conn::ConnExt as _;
 use crate::model::{
-    Acl, Allowance, Children, ErrorKind, LeaveWatch, Moment, Op, Read, ReadReply, Reply, Request,
-    Result, SizeEstimate, Stat, ZkPath,
+    Error, ErrorKind, NodeSize, Op, Read, ReadReply, Reply, Request, Result, Stat, ZkPath,
 };
-use crate::tree::read::{BatchReader, Window, read_sized_at};
-use crate::tree::stats::stats;
+use crate::tree::read::{SizedRead, nodes_that_fit, read_within};
 
 /// With more children, `/zk` is an ordinary directory of one ensemble.
 const MAX_CELLS: usize = 1000;
+/// So few nodes are listed while they are read, because a round trip costs more than the lists of leaves.
+const MAX_EARLY_LISTS: usize = 32;
+/// After a step with so many nodes and no unwanted data, a search expects small nodes.
+const MIN_TYPICAL_NODES: usize = 16;
+/// The most ACLs that one scan has requested. Each is a call, and a session's queue has room for 32 such scans.
+const MAX_QUEUED_ACLS: usize = 2000;
+/// The caller is woken once for this many ACLs.
+const ACLS_PER_WAKEUP: usize = 125;
 
 pub(super) struct Step<'a> {
     pub(super) scan: Scan<'a>,
-    pub(super) allowance: Allowance,
-    /// Whether no other step of the scan is running.
-    pub(super) is_alone: bool,
-    /// Whether its few nodes are all that the scan can read now, so that a round trip costs more than their lists.
-    pub(super) is_small_level: bool,
-    /// Whether its nodes probably have no data that the scan leaves out, so that their sizes are not worth a read.
+    /// About how many bytes one step may return.
+    pub(super) room: usize,
+    /// How many nodes like the latest fit into `room`.
+    pub(super) fitting_nodes: usize,
+    /// Whether the next nodes probably have no data that the scan leaves out, so that their sizes are not worth a read.
     pub(super) expects_small: bool,
 }
 
-pub(super) struct StepResult {
-    /// The items of the step, and the new ones for their children.
-    pub(super) items: VecDeque<ScanItem>,
-    pub(super) read: StepSize,
-}
-
-/// How much a step has read, which decides the size of the window.
-#[derive(Default)]
-pub(super) struct StepSize {
-    pub(super) nodes: usize,
-    /// The size of their data.
-    pub(super) bytes: usize,
-    pub(super) has_unwanted_data: bool,
-    /// The number of their children.
-    names: usize,
-}
-
-/// A node whose size is known, with its ACL if the scan reads ACLs.
-struct SizedNode<'a> {
-    item: &'a mut ScanItem,
-    acl: Vec<Acl>,
-    stat: Stat,
+/// What one step reads of an item.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Need {
+    Nothing,
+    Acl,
+    Stat,
+    Data,
+    ListAndData,
+    ListAndStat,
 }
 
 impl Step<'_> {
-    pub(super) async fn run(self, mut items: Vec<ScanItem>) -> StepResult {
-        for item in &mut items {
-            if let ItemState::Unlisted(entry, at) = &item.state {
-                item.list = Some(self.list(&item.path, Some((&entry.stat, *at))));
-            }
+    /// Returns `items` after one step, with new items for the children that it has listed.
+    pub(super) async fn advance(&mut self, items: Vec<ScanItem>) -> Vec<ScanItem> {
+        let is_small = items.iter().filter(|it| !it.is_done()).nth(MAX_EARLY_LISTS).is_none();
+        let needs: Vec<Need> = items.iter().map(|item| self.need(item, is_small)).collect();
+        let mut reads = Vec::with_capacity(items.len());
+        let mut acl_paths = Vec::new();
+        for (item, need) in items.iter().zip(&needs) {
+            add_reads(item, *need, &mut reads, &mut acl_paths);
         }
-        let unread = items.iter_mut().filter(|it| matches!(it.state, ItemState::Unread)).collect();
-        let read = self.read(unread).await;
-        let mut all = VecDeque::with_capacity(items.len());
-        for mut item in items {
-            let mut below = None;
-            if let (Some(list), ItemState::Unlisted(..)) = (item.list.take(), &item.state) {
-                match list.await {
-                    Ok(children) => below = self.accept_children(&mut item, children).await,
-                    Err(err) => item.state = ItemState::Done(Err(err)),
-                }
-            }
-            all.push_back(item);
-            all.extend(below);
+        let send = |request| self.scan.conn.call(request);
+        let nodes = read_within(&send, reads, Some(self.room));
+        let (replies, acls) = futures::join!(nodes, self.read_acls(acl_paths));
+        if needs.iter().any(|need| matches!(need, Need::Data | Need::ListAndData)) {
+            self.fitting_nodes = nodes_that_fit(&replies, self.room);
         }
-        StepResult { items: all, read }
+        let mut replies = replies.into_iter();
+        let mut acls = acls.into_iter();
+        let mut advanced = Vec::with_capacity(items.len());
+        for (mut item, need) in items.into_iter().zip(&needs) {
+            let has_list = matches!(need, Need::ListAndData | Need::ListAndStat);
+            let list = if has_list { replies.next().flatten() } else { None };
+            let node = match need {
+                Need::Nothing => None,
+                Need::Acl => acls.next(),
+                _ => replies.next().flatten().map(|reply| entry_of(&item.path, reply)),
+            };
+            // Without a node, there was no room for it, and a later step reads it.
+            let below = match node {
+                Some(node) => self.accept(&mut item, *need, node, list).await,
+                None => None,
+            };
+            advanced.push(item);
+            advanced.extend(below);
+        }
+        if needs.iter().any(|need| !matches!(need, Need::Nothing | Need::ListAndStat)) {
+            self.expects_small =
+                needs.len() >= MIN_TYPICAL_NODES && !self.has_unwanted_data(&advanced);
+        }
+        advanced
     }
 
-    /// Whether `item` is listed while its node is read.
-    fn lists_early(&self, item: &ScanItem) -> bool {
-        self.is_small_level && self.scan.options.max_depth != Some(item.depth)
+    fn need(&self, item: &ScanItem, is_small: bool) -> Need {
+        let may_list = is_small && self.scan.options.max_depth != Some(item.depth);
+        match (&item.state, self.scan.max_data_bytes()) {
+            (ItemState::Unread, _) if self.scan.options.acl => Need::Acl,
+            (ItemState::Unread, Some(usize::MAX)) if may_list => Need::ListAndData,
+            (ItemState::Unread, Some(max)) if max == usize::MAX || self.expects_small => Need::Data,
+            (ItemState::Unread, _) => Need::Stat,
+            (ItemState::Sized(entry), _) if may_list && entry.stat.num_children > 0 => {
+                Need::ListAndData
+            }
+            (ItemState::Sized(_), _) => Need::Data,
+            (ItemState::Unlisted(_), _) => Need::ListAndStat,
+            _ => Need::Nothing,
+        }
     }
 
-    /// Requests the children of `path`. `known` has its stat, with the time at which that was read.
-    fn list(&self, path: &ZkPath, known: Option<(&Stat, Moment)>) -> Pending<Children> {
-        let node_size = known.map(|(stat, at)| SizeEstimate {
-            bytes: stat.names_bytes().saturating_add(stat.data_bytes()),
-            at,
-        });
-        let request = Request::new(Op::Children(LeaveWatch::No), path.clone()).in_scan();
-        self.scan.conn.call(Request { node_size, ..request }).and_then(|reply| match reply {
-            Reply::Children(children, _) => Ok(children),
-            _ => Err(ErrorKind::Unexpected.into()),
+    fn has_unwanted_data(&self, items: &[ScanItem]) -> bool {
+        items.iter().any(|item| match &item.state {
+            ItemState::Unlisted(entry) | ItemState::Done(Ok(entry)) => {
+                !self.scan.wants_data(&entry.stat)
+            }
+            _ => false,
         })
     }
 
-    /// Completes the unlisted `item`, and returns the item for its `children`.
-    async fn accept_children(&self, item: &mut ScanItem, children: Children) -> Option<ScanItem> {
-        let Children { names, stat } = children;
-        let ItemState::Unlisted(mut entry, _) =
-            std::mem::replace(&mut item.state, ItemState::Unread)
-        else {
-            return None;
-        };
-        if !self.has_kept_acl(&item.path, entry.stat, stat).await {
-            item.read_again();
-            return None;
+    /// Returns the stat and the ACL of each of `paths`.
+    async fn read_acls(&self, paths: Vec<ZkPath>) -> Vec<Result<Entry>> {
+        let groups: Vec<_> =
+            paths.chunks(ACLS_PER_WAKEUP).map(|it| self.read_acl_group(it)).collect();
+        let groups = stream::iter(groups).buffered(MAX_QUEUED_ACLS / ACLS_PER_WAKEUP);
+        let mut groups = std::pin::pin!(groups);
+        let mut entries: Vec<Result<Entry>> = Vec::with_capacity(paths.len());
+        while let Some(group) = groups.next().await {
+            let is_down = group.iter().any(|it| it.as_ref().is_err_and(Error::is_unavailable));
+            entries.extend(group);
+            // Each further group would cost another timeout.
+            if is_down {
+                break;
+            }
         }
-        // The sequence counter must not be older than the names.
-        let Stat { cversion, num_children, pzxid, .. } = stat;
-        entry.stat = Stat { cversion, num_children, pzxid, ..entry.stat };
-        item.state = ItemState::Done(Ok(entry));
+        entries
+    }
+
+    async fn read_acl_group(&self, paths: &[ZkPath]) -> Vec<Result<Entry>> {
+        let request = |path: &ZkPath| Request::new(Op::Acl, path.clone()).in_scan();
+        let pending: Vec<_> = paths.iter().map(|path| self.scan.conn.call(request(path))).collect();
+        let mut entries = Vec::with_capacity(paths.len());
+        // Replies arrive in order, so waiting for the last one first saves a wakeup for each node.
+        for (path, reply) in paths.iter().zip(pending).rev() {
+            entries.push(reply.await.and_then(|reply| match reply {
+                Reply::Acl(acl, stat) => {
+                    Ok(Entry::new(path.clone(), Default::default(), stat).with_acl(acl))
+                }
+                _ => Err(Error::unexpected_reply("acl", path)),
+            }));
+        }
+        entries.reverse();
+        entries
+    }
+
+    /// Gives `item` its `node` and its `list`, which were read for `need`. Returns the item for its children.
+    async fn accept(
+        &self,
+        item: &mut ScanItem,
+        need: Need,
+        node: Result<Entry>,
+        list: Option<Result<ReadReply>>,
+    ) -> Option<ScanItem> {
+        let mut entry = match node {
+            Ok(entry) => entry,
+            // `exists` gives no reason for a missing root of the scan, but the error of `get` can.
+            Err(err)
+                if need == Need::Stat && item.depth == 0 && err.kind() == ErrorKind::NoNode =>
+            {
+                item.state = ItemState::Sized(Entry::new(
+                    item.path.clone(),
+                    Default::default(),
+                    Stat::default(),
+                ));
+                return None;
+            }
+            Err(err) => {
+                item.state = ItemState::Done(Err(err));
+                return None;
+            }
+        };
+        if let ItemState::Sized(earlier) | ItemState::Unlisted(earlier) =
+            std::mem::replace(&mut item.state, ItemState::Unread)
+        {
+            if !self.has_kept_acl(&item.path, earlier.stat, entry.stat).await {
+                item.read_again();
+                return None;
+            }
+            entry = self.combine(earlier, entry, need);
+        }
+        let wants_data = self.scan.wants_data(&entry.stat);
+        // A filtered scan lists even a large leaf, because older servers show the stat of an unreadable node.
+        let needs_list = need == Need::ListAndStat
+            || ((entry.stat.num_children > 0 || (self.scan.filter.is_some() && !wants_data))
+                && self.scan.options.max_depth != Some(item.depth));
+        item.state = match list {
+            _ if wants_data && matches!(need, Need::Acl | Need::Stat) => ItemState::Sized(entry),
+            _ if !needs_list => ItemState::Done(Ok(entry)),
+            Some(Ok(ReadReply::Children(names))) => {
+                item.state = ItemState::Done(Ok(entry));
+                return self.item_below(item, names);
+            }
+            Some(Ok(_)) => ItemState::Done(Err(ErrorKind::Unexpected.into())),
+            Some(Err(err)) if need == Need::ListAndStat => ItemState::Done(Err(err)),
+            // The node may have been created after its early list.
+            Some(Err(_)) | None => ItemState::Unlisted(entry),
+        };
+        None
+    }
+
+    /// Returns the entry of a node that was read as `earlier`, and then as `later` for `need`.
+    fn combine(&self, earlier: Entry, mut later: Entry, need: Need) -> Entry {
+        if need == Need::ListAndStat {
+            let Stat { cversion, num_children, pzxid, .. } = later.stat;
+            return Entry {
+                stat: Stat { cversion, num_children, pzxid, ..earlier.stat },
+                ..earlier
+            };
+        }
+        if self.scan.options.acl {
+            later.acl = earlier.acl;
+            later.stat.aversion = earlier.stat.aversion;
+        }
+        if self.scan.options.only_stats {
+            later.data.clear();
+        }
+        later
+    }
+
+    /// Returns the item for the children `names` of `item`, if the scan enters them.
+    fn item_below(&self, item: &ScanItem, names: Vec<String>) -> Option<ScanItem> {
         if names.is_empty() || self.scan.filter.is_some_and(|it| !it.enters(&item.path, &names)) {
             return None;
         }
@@ -128,172 +239,6 @@ impl Step<'_> {
         Some(below)
     }
 
-    /// Reads as many nodes of `unread` as the allowance permits.
-    async fn read(&self, unread: Vec<&mut ScanItem>) -> StepSize {
-        let (sized, at) = match self.scan.max_data_bytes() {
-            _ if self.scan.options.acl => self.read_acls(unread).await,
-            Some(max) if max == usize::MAX || self.expects_small => {
-                return self.read_unsized(unread).await;
-            }
-            _ => self.read_stats(unread).await,
-        };
-        self.read_data(sized, at).await
-    }
-
-    async fn read_unsized(&self, mut unread: Vec<&mut ScanItem>) -> StepSize {
-        let reads = unread.iter().map(|item| Read::Get(item.path.clone())).collect();
-        let adjust = |request| Request {
-            allowance: Some(self.allowance.clone()),
-            is_pipelined: !self.is_alone,
-            ..request
-        };
-        let mut reader = BatchReader::new(self.scan.conn, reads, Window::DATA).adjusted(&adjust);
-        let mut at = Moment::now();
-        // Lists of unknown size follow the reads, so that they wait with those for their sizes, and are paced. A
-        // connection may read their data, too, so only a scan that wants all data sends them.
-        reader.send();
-        let wants_all = self.scan.max_data_bytes() == Some(usize::MAX);
-        for item in unread.iter_mut().filter(|item| wants_all && self.lists_early(item)) {
-            item.list = Some(self.list(&item.path, None));
-        }
-        let mut size = StepSize::default();
-        while size.bytes < MAX_UNSIZED_BYTES
-            && let Some(batch) = with_age(reader.next(), &mut at).await
-        {
-            for (item, (path, reply)) in
-                unread.iter_mut().skip(size.nodes).zip(batch.into_replies())
-            {
-                let entry = entry_of(&path, reply);
-                // Later steps read the rest. Reporting the whole allowance makes them shorter, even if it was spent
-                // by later nodes, which `size` does not count.
-                if entry.as_ref().is_err_and(|err| err.kind() == ErrorKind::TooLarge)
-                    && self.allowance.is_spent()
-                {
-                    return StepSize { bytes: size.bytes.max(MAX_UNSIZED_BYTES), ..size };
-                }
-                self.accept(item, entry, at, &mut size);
-            }
-        }
-        size
-    }
-
-    async fn read_stats<'i>(&self, unread: Vec<&'i mut ScanItem>) -> (Vec<SizedNode<'i>>, Moment) {
-        let paths: Vec<_> = unread.iter().map(|item| item.path.clone()).collect();
-        let mut at = Moment::now();
-        let replies = with_age(stats(self.scan.conn, &paths), &mut at).await;
-        // `exists` gives no reason for a missing root of the scan, but the error of `get` can.
-        let explain = |(item, reply): (&&mut ScanItem, Result<ReadReply>)| match reply {
-            Ok(ReadReply::Exists(None)) if item.depth == 0 => {
-                self.scan.conn.get(&item.path).start().and_then(|it| Ok(ReadReply::Node(it)))
-            }
-            reply => Pending::ready(reply),
-        };
-        let replies: Vec<_> = unread.iter().zip(replies).map(explain).collect();
-        let mut sized = Vec::new();
-        for (item, reply) in unread.into_iter().zip(replies) {
-            let reply = reply.await;
-            match entry_of(&item.path, reply) {
-                Ok(Entry { stat, .. }) => sized.push(SizedNode { item, acl: Vec::new(), stat }),
-                Err(err) => item.state = ItemState::Done(Err(err)),
-            }
-        }
-        (sized, at)
-    }
-
-    async fn read_acls<'i>(&self, unread: Vec<&'i mut ScanItem>) -> (Vec<SizedNode<'i>>, Moment) {
-        let request = |item: &&mut ScanItem| Request::new(Op::Acl, item.path.clone()).in_scan();
-        let mut pending: Vec<_> =
-            unread.iter().map(|item| self.scan.conn.call(request(item))).collect();
-        let mut at = Moment::now();
-        // Replies arrive in order, so waiting for the last one first saves a wakeup for each node.
-        if let Some(last) = pending.pop() {
-            pending.push(Pending::ready(with_age(last, &mut at).await));
-        }
-        let mut sized = Vec::new();
-        for (item, reply) in unread.into_iter().zip(pending) {
-            match reply.await {
-                Ok(Reply::Acl(acl, stat)) => sized.push(SizedNode { item, acl, stat }),
-                Ok(_) => item.state = ItemState::Done(Err(ErrorKind::Unexpected.into())),
-                Err(err) => item.state = ItemState::Done(Err(err)),
-            }
-        }
-        (sized, at)
-    }
-
-    /// Reads the wanted data of the first nodes of `sized` that fit the allowance. Their sizes were read at `at`.
-    async fn read_data(&self, mut sized: Vec<SizedNode<'_>>, mut at: Moment) -> StepSize {
-        let mut reads = Vec::new();
-        let mut fitting = 0;
-        for SizedNode { item, stat, .. } in &sized {
-            if self.scan.wants_data(stat) {
-                // The first node is read at any size.
-                let has_room = !self.allowance.is_spent();
-                self.allowance.spend(stat.data_bytes());
-                if self.allowance.is_spent() && !(has_room && reads.is_empty()) {
-                    break;
-                }
-                reads.push((Read::Get(item.path.clone()), Some(stat.data_bytes())));
-            }
-            fitting += 1;
-        }
-        sized.truncate(fitting);
-        let mut names = 0;
-        for SizedNode { item, stat, .. } in &mut sized {
-            // Without a read of data, the next step lists them just as early.
-            if !reads.is_empty()
-                && self.lists_early(item)
-                && stat.num_children > 0
-                && names < MAX_WINDOW
-            {
-                names += stat.num_children.unsigned_abs() as usize;
-                item.list = Some(self.list(&item.path, Some((stat, at))));
-            }
-        }
-        let adjust = |request| Request { is_pipelined: !self.is_alone, ..request };
-        let replies = read_sized_at(self.scan.conn, reads, at, &adjust);
-        let mut replies = with_age(replies, &mut at).await.into_iter();
-        let mut size = StepSize::default();
-        for SizedNode { item, acl, stat } in sized {
-            let reply = if self.scan.wants_data(&stat) { replies.next() } else { None };
-            let mut entry =
-                entry_of(&item.path, reply.unwrap_or(Ok(ReadReply::Exists(Some(stat)))));
-            if let Ok(entry) = &mut entry
-                && self.scan.options.acl
-            {
-                if !self.has_kept_acl(&item.path, stat, entry.stat).await {
-                    item.read_again();
-                    continue;
-                }
-                entry.acl = acl;
-                entry.stat.aversion = stat.aversion;
-            }
-            self.accept(item, entry, at, &mut size);
-        }
-        size
-    }
-
-    /// Gives `item` the `entry` that was read at `at`, and adds it to `size`.
-    fn accept(&self, item: &mut ScanItem, entry: Result<Entry>, at: Moment, size: &mut StepSize) {
-        // A filtered scan lists even a large leaf, because older servers show the stat of an unreadable node.
-        let is_filtered = self.scan.filter.is_some()
-            && entry.as_ref().is_ok_and(|entry| !self.scan.wants_data(&entry.stat));
-        // Long lists wait for their turn, so that they are not all in memory at once.
-        item.list.take_if(|_| size.names >= MAX_WINDOW);
-        size.names += entry.as_ref().map_or(0, |it| it.stat.num_children.unsigned_abs() as usize);
-        item.state = match entry {
-            Ok(entry)
-                if (entry.stat.num_children > 0 || is_filtered)
-                    && self.scan.options.max_depth != Some(item.depth) =>
-            {
-                ItemState::Unlisted(entry, at)
-            }
-            entry => ItemState::Done(entry),
-        };
-        size.nodes += 1;
-        size.bytes += item.bytes();
-        size.has_unwanted_data |= is_filtered;
-    }
-
     /// Whether the ACL of `path` that came with the stat `before`, if any, still applied to a read that returned `after`.
     async fn has_kept_acl(&self, path: &ZkPath, before: Stat, after: Stat) -> bool {
         // A cache may show an old `aversion` indefinitely, because a new ACL fires no watch.
@@ -303,17 +248,19 @@ impl Step<'_> {
     }
 }
 
-/// Returns the output of `reply`, and moves `at` to the last time at which it had not arrived.
-///
-/// The time of its return would make old sizes look fresh, because a scan is not polled while its caller pauses.
-async fn with_age<T>(reply: impl Future<Output = T>, at: &mut Moment) -> T {
-    let mut reply = pin!(reply);
-    poll_fn(|cx| {
-        let poll = reply.as_mut().poll(cx);
-        if poll.is_pending() && has_budget_remaining() {
-            *at = Moment::now();
-        }
-        poll
-    })
-    .await
+/// Adds what `item` needs to `reads`, or to the paths whose ACLs are read.
+fn add_reads(item: &ScanItem, need: Need, reads: &mut Vec<SizedRead>, acl_paths: &mut Vec<ZkPath>) {
+    let size = match &item.state {
+        ItemState::Sized(entry) | ItemState::Unlisted(entry) => Some(NodeSize::of(&entry.stat)),
+        _ => None,
+    };
+    let kinds: &[fn(ZkPath) -> Read] = match need {
+        Need::Nothing => &[],
+        Need::Acl => return acl_paths.push(item.path.clone()),
+        Need::Stat => &[Read::Exists],
+        Need::Data => &[Read::Get],
+        Need::ListAndData => &[Read::Children, Read::Get],
+        Need::ListAndStat => &[Read::Children, Read::Exists],
+    };
+    reads.extend(kinds.iter().map(|kind| (kind(item.path.clone()), size)));
 }

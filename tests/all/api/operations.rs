@@ -18,7 +18,6 @@ async fn every_op_can_be_built_and_sent() {
         ("watch_tree", Op::WatchTree),
         ("ephemerals", Op::Ephemerals),
         ("who_am_i", Op::WhoAmI),
-        ("count_descendants", Op::CountDescendants),
         ("read_many", Op::ReadMany(vec![Read::Get(path.clone())])),
         ("multi", Op::Multi(vec![MultiOp::check(path.clone(), Version::Exact(1))])),
         ("sync", Op::Sync),

@@ -168,7 +168,7 @@ fn multi_reads(proxy: &FaultProxy) -> Vec<Vec<String>> {
 }
 
 #[tokio::test]
-async fn a_multi_read_asks_for_the_data_of_at_most_64_nodes() {
+async fn a_multi_read_asks_for_the_data_of_at_most_250_nodes() {
     let server = server_in_use().await;
     let proxy = FaultProxy::start(&server.connect_string()).await.unwrap();
     let conn = ZkConn::connect(&proxy.addr(), SessionOptions::default()).await.unwrap();
@@ -176,5 +176,5 @@ async fn a_multi_read_asks_for_the_data_of_at_most_64_nodes() {
         let paths = (0..1000).map(|n| ZkPath::new(format!("/kafka/{n}")).unwrap());
         conn.read_many(paths.map(read)).await.unwrap();
     }
-    assert!(matches!(multi_reads(&proxy).iter().map(Vec::len).max(), Some(2..=64)));
+    assert!(matches!(multi_reads(&proxy).iter().map(Vec::len).max(), Some(2..=250)));
 }

@@ -7,10 +7,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use futures::{FutureExt as _, TryStreamExt as _};
 use serde_json::json;
-use zkcells::conn::plumbing::{Op, Reply, Request};
+use zkcells::view::{TreeView, ViewOptions};
 use zkcells::{
-    Acl, Cells, Conn, ConnExt as _, CreateOptions, Intercept, MetaConn, Mode, Pending, Perms, Read,
-    ScopedConn, Version, ZkConn, ZkPath, tree,
+    Acl, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, Intercept, MetaConn, Mode, Pending,
+    Perms, Read, ScopedConn, Version, ZkConn, ZkPath, tree,
 };
 use zkcells_test_server::Server;
 use zkcells_testkit::cells::{LocalCells, fresh_root, options_without_merging};
@@ -24,6 +24,8 @@ const MIB: usize = 1 << 20;
 
 /// A test server with `small` empty nodes and then `large` nodes of 1 MB, all in `/d`.
 async fn serve(small: usize, large: usize) -> (Server, FaultProxy, Vec<ZkPath>) {
+    // A scan shuffles its reads on the thread of its caller.
+    fastrand::seed(1);
     let server = Server::memory().bind("127.0.0.1:0").await.unwrap();
     let direct = server.ensemble().connect();
     direct.create("/d", "", Mode::Persistent).await.unwrap();
@@ -145,6 +147,16 @@ async fn a_scan_stops_requesting_if_large_nodes_follow_small_ones() {
     assert_eq!(entries.try_collect::<Vec<_>>().await.unwrap().len(), 69);
 }
 
+#[tokio::test]
+async fn a_view_stops_soon_after_its_limit_if_large_nodes_follow_small_ones() {
+    let (_server, proxy, _) = serve(3000, 100).await;
+    let options = ViewOptions::default().with_max_bytes(4 * MIB);
+    let view = TreeView::new(distant(&proxy).await, "/d", options).unwrap();
+    assert_eq!(view.ready().await.unwrap_err().kind(), ErrorKind::TooLarge);
+    let received: usize = proxy.log().iter().map(|entry| entry.bytes).sum();
+    assert!(received < 64 * MIB, "{received}");
+}
+
 /// Writes and renewals wait behind these replies.
 #[tokio::test]
 async fn a_scan_does_not_fill_a_slow_link() {
@@ -178,35 +190,6 @@ async fn a_scan_of_a_near_server_starts_with_few_nodes() {
     assert!(reads.await.unwrap().iter().all(Result::is_ok));
 }
 
-/// Returns the reply of `conn` to a count of `/d`.
-async fn count(conn: &dyn Conn) -> Option<usize> {
-    let request = Request::new(Op::CountDescendants, ZkPath::new("/d").unwrap());
-    let Reply::Count(count) = conn.call(request).await.unwrap() else { panic!("another reply") };
-    count
-}
-
-#[tokio::test]
-async fn a_count_is_sent_only_after_a_multi_read_and_never_after_a_lost_one() {
-    let (_server, proxy, paths) = serve(5, 0).await;
-    let conn = distant(&proxy).await;
-    let lists = || conn.read_many(paths[..2].iter().cloned().map(Read::Children));
-    assert_eq!(count(&conn).await, None);
-    lists().await.unwrap();
-    assert_eq!(count(&conn).await, Some(5));
-    assert_eq!(requests(&proxy, OpCode::GetAllChildrenNumber), 1);
-
-    proxy.black_hole(Direction::ToClient);
-    let cut = async {
-        until("the count", || async { requests(&proxy, OpCode::GetAllChildrenNumber) == 2 }).await;
-        proxy.cut();
-        proxy.heal();
-    };
-    assert_eq!(tokio::join!(count(&conn), cut).0, None);
-    lists().await.unwrap();
-    assert_eq!(count(&conn).await, None);
-    assert_eq!(requests(&proxy, OpCode::GetAllChildrenNumber), 2);
-}
-
 fn only_stats() -> tree::ScanOptions {
     tree::ScanOptions::default().without_data()
 }
@@ -218,6 +201,7 @@ async fn large_data_is_not_read_for_a_stat_or_merged_with_a_small_node() {
     let entries: Vec<_> = tree::scan(conn.clone(), "/d", only_stats()).try_collect().await.unwrap();
     assert_eq!(entries.iter().map(|entry| entry.stat.data_length).sum::<i32>(), 15_000_000);
     assert!(most_bytes_in_flight(&proxy.log()) < 10_000);
+    proxy.clear_log();
     assert!(
         join_all(paths.iter().map(|path| conn.get(path).start())).await.iter().all(Result::is_ok)
     );
@@ -258,7 +242,8 @@ async fn a_repeated_node_is_read_once_so_that_one_write_cannot_break_the_bound()
     proxy.clear_log();
     let repeated = conn.read_many(reads().cycle().take(1000)).await.unwrap();
     assert!(repeated.iter().flatten().eq(once.iter().flatten().cycle().take(1000)));
-    assert_eq!([OpCode::MultiRead, OpCode::GetData].map(|op| requests(&proxy, op)), [0, 2]);
+    let of_data = |it: &LogEntry| matches!(it.op, Some(OpCode::MultiRead | OpCode::GetData));
+    assert_eq!(proxy.log().into_iter().filter(of_data).flat_map(|it| it.paths).count(), 2);
 }
 
 /// Each call takes one second here, so the time is the number of calls that wait for each other.
@@ -431,7 +416,6 @@ async fn the_configuration_sets_the_bound() {
 /// Small replies make a link look fast, and the large nodes behind them need longer than a timeout.
 mod real_time {
     use zkcells::recipes::Lock;
-    use zkcells::view::TreeView;
 
     use super::*;
 
@@ -445,17 +429,15 @@ mod real_time {
         conn
     }
 
-    /// A count expires on a busy machine, and the lists then get their stats.
     #[tokio::test]
     async fn a_distant_walk_takes_no_request_for_each_node() {
-        let (server, proxy, paths) = serve(4500, 0).await;
+        let (server, proxy, paths) = serve(9000, 0).await;
         server.ensemble().connect().create("/d/0070/x", "", Mode::Persistent).await.unwrap();
         let conn = distant(&proxy).await;
         proxy.round_trip(Duration::from_millis(300));
         assert_eq!(tree::walk(&conn, "/d").await.unwrap().len(), paths.len() + 1);
-        assert_eq!(requests(&proxy, OpCode::GetAllChildrenNumber), 1);
         let sent = proxy.log().iter().filter(|it| it.direction == Direction::ToServer).count();
-        assert!(sent < 100, "{sent}");
+        assert!(sent < 1200, "{sent}");
     }
 
     #[tokio::test]

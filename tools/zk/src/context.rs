@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use zkcells::internal::tree::{BatchReader, Window};
+use zkcells::internal::tree::BatchReader;
 use zkcells::internal::{MAX_REQUEST, Namespace, Position, is_wait_for_servers};
 use zkcells::wildcard::Pattern;
 use zkcells::{
@@ -463,15 +463,14 @@ impl Context {
             (reads.len() > MAX_READS_WITHOUT_PROGRESS).then(|| Progress::new("nodes read"));
         progress.iter().for_each(|progress| progress.add_total(reads.len()));
         let operation = reads.first().map_or("", Read::name);
-        let mut reader = BatchReader::new(&*self.conn, reads, Window::BULK);
+        let mut reader = BatchReader::new(reads);
         let mut values = Vec::new();
-        while let Some(batch) = reader.next().await {
+        while let Some((path, reply)) = reader.next(&*self.conn).await {
             if let Some(progress) = &progress {
-                progress.add(batch.paths.len());
+                progress.add(1);
             }
-            values.extend(batch.into_replies().map(|(path, reply)| {
-                extract(reply?).ok_or_else(|| Error::unexpected_reply(operation, path))
-            }));
+            let unexpected = || Error::unexpected_reply(operation, path);
+            values.push(reply.and_then(|reply| extract(reply).ok_or_else(unexpected)));
         }
         values
     }

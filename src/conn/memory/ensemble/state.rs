@@ -242,7 +242,6 @@ impl EnsembleState {
                 Reply::Identities(own)
             }
             // Replies in memory need no bound.
-            Op::CountDescendants => Reply::Count(None),
             Op::ReadMany(reads) => {
                 let each = reads.iter().map(|read| {
                     let reply = self.execute(session, &read.op(), read.path());

@@ -156,7 +156,7 @@ impl MemoryLink {
         if matches!(state.status, LinkStatus::Lost(_)) {
             state.counts.held += 1;
             // A `ZkConn` gives up as soon, if its servers refuse connections.
-            let give_up = request.fails_fast.then(|| Moment::after(GIVE_UP_AFTER));
+            let give_up = request.bulk.fails_fast.then(|| Moment::after(GIVE_UP_AFTER));
             request = request.no_later_than(give_up);
         }
         let abandon = self.abandon_callback(&request);
@@ -282,7 +282,7 @@ impl MemoryLink {
                         }
                         state.zxids.observe(request, reply);
                     }
-                    if let Some(provenance) = &request.provenance {
+                    if let Some(provenance) = &request.route.provenance {
                         provenance.add_session(state.session.clone());
                     }
                     return result;

@@ -296,10 +296,6 @@ async fn run_other(client: &zk::Client, request: Arc<Request>) -> Result<ServerR
             all.sort_unstable();
             Ok(Reply::Identities(all).into())
         }
-        Op::CountDescendants => {
-            let count = client.count_descendants_number(path).await.map_err(error)?;
-            Ok(Reply::Count(Some(count)).into())
-        }
         Op::ReadMany(reads) => match &reads[..] {
             [read] => read_one(client, read).await,
             reads => read_many(client, reads).await,

@@ -8,7 +8,7 @@ use futures::FutureExt as _;
 use super::state::ephemerals::Ephemerals;
 use super::state::link::{Link, LinkChange};
 use super::state::own_requests::OwnRequests;
-use super::state::reads::{MultiReads, Reads};
+use super::state::reads::MultiReads;
 use super::state::silence::Silence;
 use super::state::tasks::Tasks;
 use super::{Driver, callback};
@@ -81,7 +81,7 @@ impl Driver {
         } else {
             MultiReads::Avoided
         };
-        self.reads = Reads::new(self.reads.limits().clone(), multi_reads, Moment::now());
+        self.reads.connected(multi_reads, Moment::now());
         self.dials.attached(client.resume_token(), server);
         if let Some(sender) = self.sessions.sender() {
             let servers = self.dials.servers();
@@ -202,7 +202,7 @@ impl Driver {
         self.link = Link::pausing(self.dials.next_pause());
         let is_hopeless = self.dials.is_hopeless(self.options.give_up_after, now);
         if is_hopeless || self.dials.has_refused_for(GIVE_UP_AFTER, now) {
-            for job in self.calls.remove_unsent(|job| is_hopeless || job.request.fails_fast) {
+            for job in self.calls.remove_unsent(|job| is_hopeless || job.request.bulk.fails_fast) {
                 self.fail_unsent(job);
             }
         }

@@ -95,8 +95,6 @@ pub(super) struct Driver {
     reads: Reads,
     /// Whether a server has rejected a merged request. It may also close the connection, so this outlasts `reads`.
     has_rejected_merging: bool,
-    /// Whether a count of descendants has been refused or lost. No further one is sent then.
-    has_rejected_counting: bool,
     dials: Dials,
     closing: Closing,
     timer: Timer,
@@ -129,7 +127,6 @@ impl Driver {
             options: Arc::new(options),
             calls: Calls::default(),
             has_rejected_merging: false,
-            has_rejected_counting: false,
             closing: Closing::default(),
             timer: Timer::default(),
             sessions: Sessions::default(),
@@ -174,12 +171,7 @@ impl Driver {
                 return;
             }
             // Any handler may have changed these times.
-            let times = [
-                self.calls.unsent_deadline(),
-                self.reads.window_expiry(),
-                self.report.due(),
-                self.closing.deadline(),
-            ];
+            let times = [self.calls.unsent_deadline(), self.report.due(), self.closing.deadline()];
             for time in times.into_iter().flatten() {
                 self.timer.schedule(time);
             }
@@ -242,7 +234,6 @@ impl Driver {
     fn on_timer(&mut self) {
         self.report.check_outage();
         self.fail_overdue();
-        self.reads.check_window(Moment::now());
         self.check_leases();
         self.keep_alive();
         self.check_silence();

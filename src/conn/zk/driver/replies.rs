@@ -1,7 +1,7 @@
 //! Handles server replies in the `ZkConn` driver: completes or retries each call, and adds detail to errors.
 
 use super::Driver;
-use super::state::reads::{restore_repeats, unmerge};
+use super::state::merge::{restore_repeats, unmerge};
 use super::watching::WatchFeed;
 use crate::conn::zk::client::{ServerReply, is_throttled};
 use crate::conn::zk::queue::Job;
@@ -64,7 +64,7 @@ impl Driver {
     }
 
     /// Notes the time and the size of the `reply` to a request that was sent at `sent`.
-    pub(super) fn learn_from(&mut self, reply: &Reply, sent: Moment) {
+    fn learn_from(&mut self, reply: &Reply, sent: Moment) {
         let now = Moment::now();
         self.calls.progressed(now);
         self.reads.replied(reply, sent, now);
@@ -96,7 +96,7 @@ impl Driver {
                 self.requeue(seq, job);
             }
             Ok(result) => {
-                self.reads.completed(&job, Some(&result.reply));
+                self.reads.completed(&job, &result.reply);
                 self.calls.succeeded(seq, &job, &result.reply);
                 let reply = self.on_success(&job, sent, result, feed);
                 // If the caller is gone, the reply is dropped, and a watch in it is removed.
@@ -115,7 +115,6 @@ impl Driver {
                     && self.options.accepts_stale_reads
                     && self.link.client().is_some() =>
             {
-                self.reads.completed(&job, None);
                 let err = job.request.error(err.kind());
                 job.respond(Err(err));
             }
@@ -132,7 +131,6 @@ impl Driver {
                 if is_throttled(&err) || is_premature {
                     return self.repeat_in_order(seq, job);
                 }
-                self.reads.completed(&job, None);
                 self.calls.failed();
                 self.on_failure(seq, job, err);
             }
@@ -193,9 +191,6 @@ impl Driver {
     /// Handles the failure of a sent call. `err` has no operation and path yet.
     fn on_failure(&mut self, seq: u64, mut job: Box<Job>, err: Error) {
         let request = &job.request;
-        // A proxy that knows multi-reads may still close the connection on a count.
-        self.has_rejected_counting |= matches!(request.op, Op::CountDescendants)
-            && matches!(err.kind(), ErrorKind::ConnectionLoss | ErrorKind::Unsupported);
         if err.kind() == ErrorKind::ConnectionLoss {
             // A read is safe to repeat. A write may have been applied, so its outcome must be resolved first.
             return if request.op.is_write() {

@@ -1,6 +1,6 @@
 //! Takes a call from its caller to the client crate, or fails it on the way. Also sends the driver's own requests.
 //!
-//! *Bulk reads*, such as scans, wait until their replies fit a memory budget; see [`reads`]. All other calls are
+//! *Bulk reads*, such as scans, wait until their replies fit a memory budget; see `Reads`. All other calls are
 //! *single* calls, which leave in FIFO order. `seq` is a call's position in the queue.
 
 use std::sync::Arc;
@@ -10,18 +10,17 @@ use futures::future::BoxFuture;
 
 use super::state::calls::SendTurn;
 use super::state::ephemerals::EphemeralRoom;
-use super::state::reads;
+use super::state::merge::merge;
 use super::{Driver, Signal, callback};
-use crate::conn::engine::unsent::Line;
 use crate::conn::zk::client::{ClientHandle, ServerReply, Transport};
 use crate::conn::zk::queue::Job;
-use crate::conn::zk::read_limits::{Load, ReplySize};
-use crate::conn::zk::read_many::SPLIT;
+use crate::conn::zk::read_limits::Load;
+use crate::conn::zk::read_many::without_repeats;
 use crate::conn::zk::watches::{MAX_WATCHED_BYTES, MAX_WATCHES, OneShotId};
 use crate::model::origin::Origin;
 use crate::model::{
-    ErrorKind, GIVE_UP_AFTER, Hosts, LeaveWatch, Moment, Op, Reply, Request, Result, SizeEstimate,
-    Stat, WatchKind, ZkPath, largest_request,
+    ErrorKind, GIVE_UP_AFTER, Hosts, LeaveWatch, Moment, Op, Reply, Request, Result, WatchKind,
+    ZkPath, largest_request,
 };
 
 impl Driver {
@@ -33,7 +32,7 @@ impl Driver {
             job.respond(Err(err));
         } else if let Some(lease) = self.local_lease(&job.request) {
             job.respond(Ok(lease));
-        } else if job.request.fails_fast
+        } else if job.request.bulk.fails_fast
             // Only during the short pause is the last refusal recent. Otherwise the next dial decides.
             && self.link.is_pausing()
             && self.dials.has_refused_for(GIVE_UP_AFTER, Moment::now())
@@ -44,7 +43,6 @@ impl Driver {
                 self.dials.suspend_backoff();
             }
             job.detect_release(|path| self.ephemerals.contains(path));
-            self.reads.reserve_names(&mut job);
             self.calls.push(job);
         }
     }
@@ -73,53 +71,15 @@ impl Driver {
             let Some(client) = self.link.client().cloned() else { return };
             let single = self.calls.first_single(now);
             match self.reads.next(&self.calls, single, now)[..] {
-                // No call can be sent yet. Use the wait to learn the sizes of the queued bulk reads.
                 [] => {
                     if let Some(deadline) = self.reads.merge_deadline(&self.calls, now) {
                         self.timer.schedule(deadline);
                     }
-                    return self.request_sizes(&client, single, now);
+                    return;
                 }
                 [(seq, load)] => self.start(&client, seq, load, now),
                 ref merged => self.start_merged(&client, merged, now),
             }
-        }
-    }
-
-    /// Requests the stats of the bulk reads that wait before the call `single`, so that more fit the next round trip.
-    fn request_sizes(&mut self, client: &ClientHandle, single: Option<u64>, now: Moment) {
-        for line in Line::BULK {
-            while let Some((seq, read)) =
-                self.reads.request_size(&mut self.calls, line, single, now)
-            {
-                let stats = client.send_stats(&read);
-                let on_replies = move |stats: Vec<Result<Option<Stat>>>| {
-                    callback(move |driver| {
-                        let bytes = driver.reads.limits().reply_bytes(&read, &stats);
-                        let size = SizeEstimate { bytes, at: now };
-                        driver.reads.size_replied(&read, line, size);
-                        driver.on_size(seq, size, &stats);
-                    })
-                };
-                self.own_requests.sent();
-                self.expect_reply();
-                // Unlike `start_task`, this ensures another turn of `send` even if the replies are ready at once.
-                self.tasks.push(stats.map(on_replies).boxed());
-            }
-        }
-    }
-
-    /// Gives the call `seq` the `size` that its `stats` show.
-    fn on_size(&mut self, seq: u64, size: SizeEstimate, stats: &[Result<Option<Stat>>]) {
-        self.own_requests.replied();
-        self.silence.replied();
-        for stat in stats.iter().flatten() {
-            self.learn_from(&Reply::Exists(*stat, None), size.at);
-        }
-        if let Some(known) = self.calls.size_mut(seq)
-            && *known == ReplySize::Requested(size.at)
-        {
-            *known = ReplySize::Known(size);
         }
     }
 
@@ -134,23 +94,12 @@ impl Driver {
             self.fail_unsent(job);
             return None;
         }
-        // An allowance limits the bytes that a group of reads may receive together.
-        let is_over_allowance = job.request.allowance.as_ref().is_some_and(|it| it.is_spent());
-        // One throttled `exists` repeats its whole batch, which an overloaded server might never complete.
-        let is_sent_singly = self.reads.sends_stats_singly(&job) && !self.calls.is_cautious(now);
-        if is_over_allowance || (!is_sent_singly && self.reads.must_split(&job, now)) {
-            // The metrics do not count this as a failure. After `SPLIT`, `read_many` queues the reads again in shorter
-            // batches.
-            job.meter = None;
-            job.respond(Err(if is_over_allowance { ErrorKind::TooLarge } else { SPLIT }.into()));
-            return None;
-        }
         let refusal = job.check_sendable(self.sessions.id()).err().map(Err);
         if let Some(result) = refusal.or_else(|| self.local_reply(&job.request)) {
             job.respond(result);
             return None;
         }
-        if let Some(provenance) = &job.request.provenance {
+        if let Some(provenance) = &job.request.route.provenance {
             if self.options.accepts_stale_reads {
                 // A read server makes its sessions read-only when its cell fails. What it has shown must outlast that.
                 provenance.add(self.sessions.until_next_writable());
@@ -173,13 +122,7 @@ impl Driver {
         self.timer.schedule(request.deadline());
         let on_reply = move |result| Signal::Replied { seq, sent: now, result };
         job.sending(self.sessions.id());
-        let reply = if self.reads.sends_stats_singly(&job) {
-            let batch = request.clone();
-            let stats = client.send_stats(&request);
-            stats
-                .map(move |stats| on_reply(reads::join_stats(&batch, stats).map(ServerReply::from)))
-                .boxed()
-        } else if let Some(parts) = self.reads.parts(&request) {
+        let reply = if let Some(parts) = self.reads.parts(&request) {
             client.send_parts(parts).map(on_reply).boxed()
         } else {
             client.send(request.clone(), job.state.watched, on_reply)
@@ -199,7 +142,7 @@ impl Driver {
         let mut reads = Vec::with_capacity(calls.len());
         for &(seq, mut load) in calls {
             let Some(job) = self.take_unsent(seq, now) else { continue };
-            reads::merge(&job.request, &mut reads);
+            merge(&job.request, &mut reads);
             // The calls share one request, so only the first counts it.
             load.requests = usize::from(merged.is_empty());
             self.timer.schedule(job.request.deadline());
@@ -207,7 +150,7 @@ impl Driver {
             merged.push(seq);
         }
         let Some(path) = reads.first().map(|read| read.path().clone()) else { return };
-        let positions = reads::remove_repeats(&mut reads);
+        let (positions, reads) = without_repeats(reads);
         let request = Arc::new(Request::new(Op::ReadMany(reads), path));
         let on_reply = move |result| {
             callback(move |driver| driver.on_merged_reply(&merged, &positions, now, result))
@@ -229,9 +172,6 @@ impl Driver {
         }
         match request.op {
             Op::Session => Some(Ok(Reply::Session(self.sessions.current()?.clone()))),
-            Op::CountDescendants if self.has_rejected_counting || !self.reads.may_count() => {
-                Some(Ok(Reply::Count(None)))
-            }
             _ => self.local_lease(request).map(Ok),
         }
     }

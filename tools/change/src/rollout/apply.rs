@@ -21,7 +21,7 @@ use std::collections::HashMap;
 
 use futures::stream::{self, StreamExt as _};
 use zkcells::conn::plumbing::{Op, Request};
-use zkcells::internal::tree::{TreePin, read_entries};
+use zkcells::internal::tree::{TreePin, read_entries, read_sized};
 use zkcells::internal::{Position, if_exists};
 use zkcells::tree::Entry;
 use zkcells::{Conn, Error, ErrorKind, MultiOp, Perms, Read, Result, Stat, Version, ZkPath};
@@ -41,6 +41,8 @@ pub(super) const MAX_ROUNDS: usize = 4;
 pub(super) enum Detail {
     /// Nothing, which is enough to compare versions.
     Stats,
+    /// The same, while the nodes are known to have the sizes that the plan has for them.
+    SizedStats,
     /// What shows the result of an edit: the ACL for `SetAcl`, nothing for `Delete`, and the data otherwise.
     Results,
     /// Like `Results`, with the data for `Delete`.
@@ -50,7 +52,21 @@ pub(super) enum Detail {
 /// Returns the detail that shows whether the nodes of `progress` are as planned.
 fn for_versions(progress: &CellProgress) -> Detail {
     // An undo must notice which nodes are unreadable, and older servers show their stats.
-    if progress.unreverted.is_some() { Detail::Results } else { Detail::Stats }
+    match progress.unreverted {
+        Some(_) => Detail::Results,
+        None if progress.knows_sizes => Detail::SizedStats,
+        None => Detail::Stats,
+    }
+}
+
+/// Returns a stat with the size that the node of `edit` has before the edit is applied.
+fn planned_stat(edit: &Edit) -> Option<Stat> {
+    match edit {
+        Edit::Create(_) => Some(Stat::default()),
+        Edit::Set { before, .. } | Edit::Delete(before) => Some(before.stat),
+        // An earlier edit may write the data of this node.
+        _ => None,
+    }
 }
 
 /// Returns the present node of each edit, after all writes that the ensemble has committed.
@@ -63,7 +79,9 @@ pub(super) async fn read(
     detail: Detail,
 ) -> Result<Vec<Result<Option<Entry>>>> {
     let Some(first) = edits.first() else { return Ok(Vec::new()) };
-    let is_acl = |edit: &Edit| matches!(edit, Edit::SetAcl { .. }) && detail != Detail::Stats;
+    let is_acl = |edit: &Edit| {
+        matches!(edit, Edit::SetAcl { .. }) && !matches!(detail, Detail::Stats | Detail::SizedStats)
+    };
     let is_unread = |edit: &Edit| !edit.is_conditional();
     let mut batched = Vec::new();
     let mut with_acl = Vec::new();
@@ -72,10 +90,11 @@ pub(super) async fn read(
         match (edit, detail) {
             _ if is_unread(edit) => {}
             _ if is_acl(edit) => with_acl.push(read_acl(conn, path)),
+            (_, Detail::SizedStats) => batched.push((Read::Exists(path), planned_stat(edit))),
             (_, Detail::Stats) | (Edit::Delete(_), Detail::Results) => {
-                batched.push(Read::Exists(path))
+                batched.push((Read::Exists(path), None))
             }
-            _ => batched.push(Read::Get(path)),
+            _ => batched.push((Read::Get(path), None)),
         }
     }
     // The prefix of a sequential node may end with a slash, and is then no path to sync.
@@ -83,7 +102,7 @@ pub(super) async fn read(
     // The reads are queued behind the sync, so that it costs no round trip of its own.
     let (synced, mut nodes, acls) = tokio::join!(
         pin.sync(conn, parent.as_ref().unwrap_or(first.path())),
-        read_entries(conn, batched),
+        read_sized(conn, batched),
         stream::iter(with_acl).buffered(MAX_CONCURRENT_ACLS).collect::<Vec<_>>()
     );
     // An edit may create the root of its cell.
@@ -165,6 +184,7 @@ pub(super) async fn compare(
         let page = plan.edits.page(number)?;
         compare_page(conn, plan, &page, &mut earlier, progress, supervisor).await?;
     }
+    progress.knows_sizes = true;
     Ok(())
 }
 

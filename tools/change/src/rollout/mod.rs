@@ -169,6 +169,8 @@ pub enum PlanAge {
     /// A user may have looked at the plan since, so its nodes are read again.
     #[default]
     Unknown,
+    /// While this process has made the plan, without a pause since. Its nodes are read again, but probably have their sizes.
+    Recent,
     /// In the last round trip, so a plan that is one request is sent at once.
     JustRead,
 }
@@ -433,6 +435,7 @@ impl Rollout {
         }
         for progress in &mut self.progress {
             progress.ignores_missing = options.ignores_missing;
+            progress.knows_sizes = options.age != PlanAge::Unknown;
         }
         let failure = self.apply(conn, options, supervisor).await.err();
         self.unwritten().for_each(|event| supervisor.record(&event));
@@ -485,7 +488,7 @@ impl Rollout {
         let waves = waves(sizes, total);
         // A plan with one page in one cell needs no comparison here, because it is compared just before it is written.
         let is_paged = self.plan.cells().iter().any(|cell| cell.edits.is_paged());
-        if total > 1 || (is_paged && options.age == PlanAge::Unknown) {
+        if total > 1 || (is_paged && options.age != PlanAge::JustRead) {
             self.compare(conn, supervisor).await?;
         }
         let age = if total == 1 { options.age } else { PlanAge::Unknown };
@@ -501,6 +504,10 @@ impl Rollout {
             let cells = self.plan.cells().get(wave.clone()).unwrap_or_default();
             let next = waves.get(index + 1).and_then(|next| self.plan.cells().get(next.clone()));
             supervisor.check(cells, next.unwrap_or_default(), total - wave.end).await?;
+            // A check or a pause may have taken any time. A move has neither.
+            for progress in self.progress.iter_mut().filter(|it| !it.is_move) {
+                progress.knows_sizes = false;
+            }
             if !options.waves.is_empty() {
                 self.each_cell(conn, 0..wave.end, Stage::Verify, supervisor).await?;
             }

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::try_join_all;
 use zkcells::internal::Position;
-use zkcells::internal::tree::{BatchReader, Window, scan_all};
+use zkcells::internal::tree::{MissingAncestors, scan_all};
 use zkcells::tree::{Entry, ScanOptions};
-use zkcells::{Conn, CreateOptions, Error, ErrorKind, Read, ReadReply, Result, ZkPath};
+use zkcells::{Conn, CreateOptions, Error, ErrorKind, Result, ZkPath};
 
 use super::acls::read_acls;
 use super::{Edit, EditKind, Edits, OPERATION, Plan};
@@ -55,44 +55,8 @@ pub async fn plan_create(
 ///
 /// It only reads.
 pub async fn missing_ancestors(conn: &dyn Conn, paths: &[ZkPath]) -> BTreeSet<ZkPath> {
-    let mut ancestors = BTreeSet::new();
-    for path in paths {
-        for ancestor in std::iter::successors(path.parent(), ZkPath::parent)
-            .take_while(|path| !Position::of(path).is_cell_or_above())
-        {
-            // The ancestors of a known one are known, too.
-            if !ancestors.insert(ancestor) {
-                break;
-            }
-        }
-    }
-    missing_of(conn, ancestors).await
-}
-
-/// Like [`missing_ancestors`], for only the parents of `paths`.
-pub(super) async fn missing_parents(conn: &dyn Conn, paths: &[ZkPath]) -> BTreeSet<ZkPath> {
-    missing_of(
-        conn,
-        paths
-            .iter()
-            .filter_map(ZkPath::parent)
-            .filter(|path| !Position::of(path).is_cell_or_above())
-            .collect(),
-    )
-    .await
-}
-
-async fn missing_of(conn: &dyn Conn, paths: BTreeSet<ZkPath>) -> BTreeSet<ZkPath> {
-    let reads = paths.into_iter().map(Read::Exists).collect();
-    let mut reader = BatchReader::new(conn, reads, Window::BULK);
-    let mut missing = BTreeSet::new();
-    while let Some(batch) = reader.next().await {
-        // Read errors are ignored here. If their cause also affects the create, the create reports it.
-        let absent =
-            batch.into_replies().filter(|(_, reply)| matches!(reply, Ok(ReadReply::Exists(None))));
-        missing.extend(absent.map(|(path, _)| path));
-    }
-    missing
+    // Read errors are ignored here. If their cause also affects the create, the create reports it.
+    MissingAncestors::find(conn, paths, |path| Position::of(path).is_cell_or_above()).await.paths
 }
 
 /// Returns the deletes for all nodes of the subtree `path`, with their data and ACLs.

@@ -91,6 +91,8 @@ pub(super) struct CellProgress {
     pub(super) is_move: bool,
     /// See [`RolloutOptions::ignores_missing`](super::RolloutOptions::ignores_missing).
     pub(super) ignores_missing: bool,
+    /// Whether the nodes were just read or compared with the plan, so that they probably still have its sizes.
+    pub(super) knows_sizes: bool,
     /// The positions of confirmed sequential creates that the plan does not name yet, and their paths.
     pub(super) created_paths: Vec<(usize, String)>,
     pub(super) pin: TreePin,
@@ -113,6 +115,7 @@ impl CellProgress {
             own_acls: HashSet::new(),
             is_move,
             ignores_missing: false,
+            knows_sizes: false,
             created_paths: Vec::new(),
             pin: TreePin::default(),
             default_acl: None,

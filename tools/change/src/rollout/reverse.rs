@@ -24,7 +24,7 @@ use zkcells_data::sources::hidden_acl;
 use super::acls::{add_acls, or_empty};
 use super::apply::{Detail, MAX_ROUNDS, Part};
 use super::plan::{after_create, after_set_acl, counter_too_high, key_of, unrestorable};
-use super::planning::missing_parents;
+use super::planning::missing_ancestors;
 use super::progress::{
     CellProgress, has_data, is_half_created, is_large, is_placeholder, is_stored_acl,
 };
@@ -119,7 +119,7 @@ pub(super) struct CellReversal {
     created_children: HashMap<u64, u32>,
     /// The nodes that `plan` creates, as far as later inverses may depend on them.
     restored: HashSet<u64>,
-    /// The parents of the current page's deleted nodes that are missing, too.
+    /// The ancestors of the current page's deleted nodes that are missing, too.
     missing: BTreeSet<ZkPath>,
     /// Who this client is, if the plan has temporary ACLs. Servers before 3.7 do not report it.
     identities: Vec<Identity>,
@@ -292,7 +292,7 @@ impl CellReversal {
         let deletes = edits.iter().filter(|edit| matches!(edit, Edit::Delete(_)));
         let deleted: Vec<_> = deletes.map(|edit| edit.path().clone()).collect();
         let nodes = read_nodes(conn, &needed, progress);
-        let (nodes, missing) = tokio::join!(biased; nodes, missing_parents(conn, &deleted));
+        let (nodes, missing) = tokio::join!(biased; nodes, missing_ancestors(conn, &deleted));
         let nodes = nodes?;
         self.missing = missing;
         if let Some(edit) = edits.iter().find(|edit| edit.is_later_acl()) {

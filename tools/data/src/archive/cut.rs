@@ -21,7 +21,7 @@ use zkcells::internal::tree::{
     some_of,
 };
 use zkcells::tree::{Entry, ScanOptions, depth_first};
-use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, TreeWatch, ZkPath};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Read, TreeWatch, ZkPath};
 
 use super::base::scan_with_base;
 use super::format::Saved;
@@ -536,20 +536,20 @@ impl<'a> Cut<'a> {
             let mut reads = Vec::with_capacity(scanned.len());
             for (path, stat) in &scanned {
                 // Without an event, a node still has its size.
-                let size =
-                    usize::try_from(stat.data_length).ok().filter(|_| !tracker.has_changed(path));
+                let size = (!tracker.has_changed(path)).then_some(*stat);
                 reads.push((Read::Exists(path.clone()), size));
             }
             let replies = read_sized(conn, reads).await;
             for ((path, old), reply) in scanned.into_iter().zip(replies) {
                 match reply {
-                    Ok(ReadReply::Exists(Some(new))) if new.czxid == old.czxid => {
+                    Ok(Entry { stat: new, .. }) if new.czxid == old.czxid => {
                         let has_new_acl = self.has_acls && new.aversion != old.aversion;
                         if has_new_acl || tracker.track_missed_children(&path, &old, &new) {
                             stale.push(path);
                         }
                     }
                     Err(err) if err.kind() == ErrorKind::NoAuth => stale.push(path),
+                    Err(err) if err.kind() == ErrorKind::NoNode => {}
                     reply => drop(reply?),
                 }
             }

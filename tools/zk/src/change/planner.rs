@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::{join_all, join4};
 use futures::stream::{self, StreamExt as _};
-use zkcells::internal::tree::{NODES_PER_ROUND_TRIP, Scope, TreePin};
+use zkcells::internal::tree::{Scope, TreePin};
 use zkcells::internal::{Backoff, Namespace};
 use zkcells::tree::Entry;
 use zkcells::{Acl, CellName, Conn, ConnExt as _, Error, ErrorKind, Node, Stat, ZkPath};
@@ -38,6 +38,8 @@ use crate::input::{address, target};
 use crate::term::output::print_message;
 use crate::term::progress::Progress;
 
+/// A change of up to this many nodes reads them all in one round trip, and is sent without a comparison.
+const MAX_SMALL_NODES: usize = 32;
 /// The most characters of the arguments in the title of a change.
 const MAX_TITLE_CHARS: usize = 200;
 /// How many nodes or subtrees are read for a plan at the same time.
@@ -272,7 +274,7 @@ impl<'a> Planner<'a> {
     ///
     /// A fingerprint must be older than the reads of its plan, and a small plan is sent without a comparison.
     pub(crate) fn accepts_earlier_reads(&self, nodes: usize) -> bool {
-        self.args.save.is_none() && self.args.check.is_none() && nodes > NODES_PER_ROUND_TRIP
+        self.args.save.is_none() && self.args.check.is_none() && nodes > MAX_SMALL_NODES
     }
 
     /// Notes that `path` was read, or why it could not be. Returns the value of `read`.
@@ -388,13 +390,14 @@ impl<'a> Planner<'a> {
         let may_be_new = if parents == Parents::Irrelevant { &[] } else { paths };
         let progress = Progress::new("paths planned");
         progress.add_total(paths.len());
-        let mut ahead = ReadAhead::new(conn.clone(), paths.to_vec());
-        // The nodes exist, and their edits will need their ACLs.
-        if parents == Parents::Irrelevant {
-            ahead = ahead.including_acls();
-        }
         // A small change reads its ACLs with its data, so that `finish_draft` needs no round trip.
-        let is_small = paths.len() <= NODES_PER_ROUND_TRIP;
+        let is_small = paths.len() <= MAX_SMALL_NODES;
+        // If the nodes exist, their edits will need their ACLs.
+        let mut ahead = if parents == Parents::Irrelevant && !is_small {
+            ReadAhead::with_acls(conn.clone(), paths.to_vec())
+        } else {
+            ReadAhead::new(conn.clone(), paths.to_vec())
+        };
         let acls = read_acls(&*conn, if is_small { paths } else { &[] });
         let above = may_be_new.iter().filter(|_| is_small).flat_map(|path| {
             // The parent of a sequential node is among `paths`.
@@ -635,9 +638,8 @@ impl<'a> Planner<'a> {
         proposal.subtrees = self.kind.subtrees.iter().map(|it| address::path(it).into()).collect();
         proposal.parent_acls = draft.parent_acls;
         proposal.acls_of_copies = self.kind.creates_copies.then(|| self.new_acls());
-        if (1..=NODES_PER_ROUND_TRIP).contains(&read_nodes) {
-            proposal.age = PlanAge::JustRead;
-        }
+        let is_small = (1..=MAX_SMALL_NODES).contains(&read_nodes);
+        proposal.age = if is_small { PlanAge::JustRead } else { PlanAge::Recent };
         Ok((proposal, view))
     }
 

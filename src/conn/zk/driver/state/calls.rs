@@ -28,7 +28,7 @@ use super::throttle::Throttle;
 use crate::conn::engine::unsent::{Line, UnsentCalls};
 use crate::conn::engine::zxids::SeenZxids;
 use crate::conn::zk::queue::{Job, Sending};
-use crate::conn::zk::read_limits::{Load, ReplySize, nodes_in};
+use crate::conn::zk::read_limits::{Load, nodes_in};
 use crate::model::origin::Origin;
 use crate::model::{
     Caller, DEFAULT_TIMEOUT, ErrorKind, Moment, Order, Reply, Request, Scheduling, ZkPath,
@@ -88,7 +88,7 @@ fn needs_its_reply(job: &Job) -> bool {
 pub(super) fn single_load(job: &Job) -> Load {
     let weight = if job.is_last_attempt() { LAST_ATTEMPT_WEIGHT } else { 1 };
     let bytes = job.request.wire_size().saturating_mul(weight);
-    Load { requests: 1, nodes: nodes_in(&job.request), bytes, data: 0 }
+    Load { requests: 1, nodes: nodes_in(&job.request), bytes }
 }
 
 /// The entries of the call `seq` in `Calls::idempotent`.
@@ -162,7 +162,7 @@ impl Calls {
         // The server could throttle an earlier call and still execute this write, which would break their order.
         let is_cautious = self.is_cautious(now);
         // Unrelated bulk reads do not count, or the write would wait for a whole scan.
-        let keeps_order = |job: &Job| match job.request.scheduling {
+        let keeps_order = |job: &Job| match job.request.bulk.scheduling {
             Scheduling::Single => job.kind.rules().order != Order::Exempt,
             Scheduling::Short | Scheduling::Scan => job.must_precede(write),
         };
@@ -174,13 +174,13 @@ impl Calls {
         if write.kind.release.is_some() {
             return self.awaited.values().any(waits_for_any);
         }
-        let Some(own) = self.awaited.get(&write.request.caller) else { return false };
+        let Some(own) = self.awaited.get(&write.request.order.caller) else { return false };
         // A task can have 1,000 idempotent writes in flight, so look up conflicts by node instead of testing each
         // write. That index covers all tasks, so it does not pay for a task with one call in flight.
         if write.kind.rules().may_repeat && !is_cautious && own.len() > 1 {
             return self.waits_for_idempotent(seq, write);
         }
-        let is_ordered = write.request.turn.is_some();
+        let is_ordered = write.request.order.turn.is_some();
         (is_ordered || is_cautious) && waits_for_any(own)
     }
 
@@ -197,11 +197,6 @@ impl Calls {
 
     pub(crate) fn unsent(&self) -> &UnsentCalls<Sending> {
         &self.unsent
-    }
-
-    /// What is known about the reply to the unsent call `seq`.
-    pub(crate) fn size_mut(&mut self, seq: u64) -> Option<&mut ReplySize> {
-        self.unsent.state_mut(seq).map(|state| &mut state.size)
     }
 
     pub(crate) fn take_unsent(&mut self, seq: u64) -> Option<Box<Job>> {
@@ -252,7 +247,7 @@ impl Calls {
         }
         let keeps_order = self.is_cautious(now) && job.kind.rules().order != Order::Exempt;
         if job.delays_releases() || keeps_order {
-            self.awaited.entry(job.request.caller).or_default().insert(seq);
+            self.awaited.entry(job.request.order.caller).or_default().insert(seq);
         }
         job.state.sent = Some(now);
         job.state.load = load;
@@ -280,11 +275,11 @@ impl Calls {
             // Replies arrive in order, so the earlier calls that are left are mostly bulk reads that this write has passed.
             mark_overwritten_by(&job, self.in_flight.range_mut(..seq).map(|(_, it)| &mut **it));
         }
-        if let Some(own) = self.awaited.get_mut(&job.request.caller)
+        if let Some(own) = self.awaited.get_mut(&job.request.order.caller)
             && own.remove(&seq)
             && own.is_empty()
         {
-            self.awaited.remove(&job.request.caller);
+            self.awaited.remove(&job.request.order.caller);
         }
         self.loads[Line::of(&job) as usize].subtract(job.state.load);
         for key in idempotent_keys(seq, &job) {
@@ -505,7 +500,7 @@ mod tests {
     fn push(calls: &mut Calls, op: Op, path: &str) -> Pending<Reply> {
         let mut request = Request::new(op, ZkPath::new(path).unwrap());
         if request.op.is_write() {
-            request.turn = Some(WriteOrder::default().next_turn(request.caller));
+            request.order.turn = Some(WriteOrder::default().next_turn(request.order.caller));
         }
         let (job, reply) = Job::new(request, None);
         calls.push(job);
@@ -605,8 +600,8 @@ mod tests {
             let mut calls = Calls::default();
             let _replies = [(first, "/a"), (SET, "/other"), (second, path)].map(|(op, path)| {
                 let mut request = Request::new(op, ZkPath::new(path).unwrap());
-                request.is_idempotent = true;
-                request.turn = Some(WriteOrder::default().next_turn(request.caller));
+                request.order.is_idempotent = true;
+                request.order.turn = Some(WriteOrder::default().next_turn(request.order.caller));
                 let (job, reply) = Job::new(request, None);
                 calls.push(job);
                 reply
@@ -635,12 +630,12 @@ mod tests {
                 _ => "/data",
             };
             let mut request = Request::new(WRITE, ZkPath::new(path).unwrap());
-            request.caller = caller;
-            request.is_release = kind == "guard";
-            request.is_idempotent = kind == "idempotent";
-            request.is_reorderable = !matches!(kind, "idempotent" | "plain");
-            request.turn =
-                (!request.is_reorderable).then(|| WriteOrder::default().next_turn(caller));
+            request.order.caller = caller;
+            request.order.is_release = kind == "guard";
+            request.order.is_idempotent = kind == "idempotent";
+            request.order.is_reorderable = !matches!(kind, "idempotent" | "plain");
+            request.order.turn =
+                (!request.order.is_reorderable).then(|| WriteOrder::default().next_turn(caller));
             let (mut job, reply) = Job::new(request, None);
             job.detect_release(|_| kind == "ack");
             (job, reply)
@@ -785,13 +780,15 @@ mod tests {
             calls.throttle.admitted();
         }
         let mut replies = Vec::new();
-        let scan = Request { scheduling: Scheduling::Scan, ..Request::new(READ, ZkPath::root()) };
+        let scan =
+            Request::new(READ, ZkPath::root()).with(|new| new.bulk.scheduling = Scheduling::Scan);
         calls.sent(0, Job::new(scan, None).0, Load::default(), now);
         for (count, is_release) in [(2, false), (2, false), (1, true)] {
             let request =
                 std::thread::spawn(|| Request::new(WRITE, ZkPath::root())).join().unwrap();
             for _ in 0..count {
-                let (job, reply) = Job::new(Request { is_release, ..request.clone() }, None);
+                let (job, reply) =
+                    Job::new(request.clone().with(|new| new.order.is_release = is_release), None);
                 calls.push(job);
                 replies.push(reply);
             }

@@ -129,7 +129,7 @@ impl Sessions {
         // A pinned read decides a write. From stale data, its caller could conclude that no write is needed.
         // A recipe may still ask for its session, to see that it is read-only.
         let needs_quorum = request.op.is_write()
-            || (request.pin.is_some() && !matches!(request.op, Op::Session))
+            || (request.route.pin.is_some() && !matches!(request.op, Op::Session))
             || matches!(request.op, Op::Sync | Op::Lease { .. });
         if needs_quorum && session.is_read_only() {
             let why = "the server has no quorum, and is in read-only mode; start more servers of this ensemble";
@@ -153,7 +153,7 @@ impl Sessions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{BindingPin, ZkPath};
+    use crate::model::ZkPath;
 
     const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -177,7 +177,7 @@ mod tests {
         let check = |op| sessions.check(&Request::new(op, ZkPath::root()));
         assert!(check(Op::Acl).is_ok());
         assert_eq!(check(Op::Sync).unwrap_err().kind(), ErrorKind::ReadOnly);
-        let pinned = Request::new(Op::Acl, ZkPath::root()).pinned(&BindingPin::default());
+        let pinned = Request::new(Op::Acl, ZkPath::root()).for_decision();
         assert_eq!(sessions.check(&pinned).unwrap_err().kind(), ErrorKind::ReadOnly);
     }
 

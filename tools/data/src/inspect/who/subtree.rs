@@ -409,12 +409,6 @@ mod tests {
         WhoReport::below(conn, &ZkPath::new(top).unwrap(), usize::MAX, |_| {}).await.unwrap()
     }
 
-    /// Returns the number of calls, apart from one list for each of the `directories`, which a session merges.
-    fn requests_without_lists(spy: &zkcells_testkit::Spy, directories: usize) -> usize {
-        assert!(spy.count("children") >= directories);
-        spy.take().len() - directories
-    }
-
     #[tokio::test]
     async fn nodes_are_read_in_batches() {
         let conn = MemoryConn::new();
@@ -423,7 +417,7 @@ mod tests {
         conn.create("/a/7/987/lock-", "", Mode::EphemeralSequential).await.unwrap();
         let spy = zkcells_testkit::Spy::new(conn);
         assert!(matches!(search(&spy, "/a").await.places[..], [(_, Finding::Queue(_))]));
-        let requests = requests_without_lists(&spy, 1021);
+        let requests = spy.take().len();
         assert!(requests < 60, "{requests}");
     }
 
@@ -437,7 +431,7 @@ mod tests {
         }
         let spy = zkcells_testkit::Spy::new(conn);
         assert_eq!(listed(&search(&spy, "/a").await).len(), 100);
-        let requests = requests_without_lists(&spy, 101);
+        let requests = spy.take().len();
         assert!(requests < 50, "{requests}");
     }
 

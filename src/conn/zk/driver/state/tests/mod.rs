@@ -94,7 +94,10 @@ fn check_pairs(name: &str, answer: impl Fn(Box<Job>, Box<Job>, &mut Pending<Repl
         for (placement, later) in [
             (Placement::Node, case.request(NODE, SESSION)),
             (Placement::Task, case.request(UNRELATED_NODE, SESSION)),
-            (Placement::Other, Request { caller: other_task, ..case.request(NODE, SESSION) }),
+            (
+                Placement::Other,
+                case.request(NODE, SESSION).with(|new| new.order.caller = other_task),
+            ),
         ] {
             for (first, earlier) in earlier.iter().enumerate() {
                 table.check(&[first, second], Some(placement), || {
@@ -148,7 +151,10 @@ fn a_write_waits_for_a_call_in_flight_only_as_listed() {
 fn an_idempotent_write_waits_for_one_of_several_calls_only_as_listed() {
     let third = Request::new(set(Version::Any), ZkPath::new("/third/node").unwrap());
     check_pairs("several in flight", |earlier, later, _| {
-        let third = Request { is_idempotent: true, caller: later.request.caller, ..third.clone() };
+        let third = third.clone().with(|new| {
+            new.order.is_idempotent = true;
+            new.order.caller = later.request.order.caller;
+        });
         let (third, _reply) = start(&WriteOrder::default(), third, false);
         let mut calls = Calls::default();
         send(&mut calls, 0, third);

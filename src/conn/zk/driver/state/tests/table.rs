@@ -69,12 +69,12 @@ impl Case {
             Request::new(self.op(&path), path).with_timeout(Duration::from_secs(3600));
         request.fill_acl(&Acl::open());
         if self.is_in("scan") {
-            request.scheduling = Scheduling::Scan;
+            request.bulk.scheduling = Scheduling::Scan;
         }
         request.session = (!self.is_in("create-eph")).then_some(session);
-        request.is_reorderable = self.flags.contains('R');
-        request.is_idempotent = self.flags.contains('I');
-        request.is_release = self.flags.contains('G');
+        request.order.is_reorderable = self.flags.contains('R');
+        request.order.is_idempotent = self.flags.contains('I');
+        request.order.is_release = self.flags.contains('G');
         request.delete_if_abandoned = self.flags.contains('A');
         request
     }
