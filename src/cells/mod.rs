@@ -41,7 +41,7 @@
 //! * `"merge_reads": false` [sends each read alone](crate::ZkConn#merged-and-bulk-reads).
 //! * `"tunnel": false` [connects directly](crate::SessionOptions::without_tunnel), and `true`
 //!   [requires a tunnel](crate::SessionOptions::with_tunnel).
-//! * `max_read_bytes` [bounds the replies to bulk reads](crate::ZkConn#merged-and-bulk-reads).
+//! * `max_read_bytes` [is the target for the replies to bulk reads](crate::ZkConn#merged-and-bulk-reads).
 //! * `acl` is the ACL of created nodes: `"world"`, the default, `"creator"`, or a list such as
 //!   `["auth::cdrwa", "world:anyone:r"]` in the notation of `zkCli.sh`.
 //! * `max_request` is the `jute.maxbuffer` of the servers, if it is not the default. Nodes above

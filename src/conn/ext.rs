@@ -329,8 +329,9 @@ pub trait ConnExt: Conn {
     /// order.
     ///
     /// The reads are not one snapshot: writes may happen between them. A [`ZkConn`](crate::ZkConn) sends them as
-    /// multi-reads, all within one deadline. More than 32 reads are [bulk reads](crate::ZkConn#merged-and-bulk-reads):
-    /// they get about 1,000 small nodes per round trip, later calls can overtake them, and equal reads share one reply.
+    /// multi-reads, all within one deadline. Up to 32 reads are executed in their order. More are
+    /// [bulk reads](crate::promises#load-on-servers): they may be executed in any order, apart from neighbours with the
+    /// same path. Later calls can overtake them, and equal reads share one reply.
     ///
     /// At the deadline, the reads that have their replies keep them. For much data on a slow link, repeat the others, or
     /// set a [later deadline](Call::within).

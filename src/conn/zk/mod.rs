@@ -77,69 +77,44 @@ use shared_session::CellMembership;
 ///
 /// # Merged and bulk reads
 ///
-/// Up to 16 concurrent calls of `get` and `children` without a watch are merged into one multi-read, unless recent
-/// nodes were large or the server is a read server. Each call keeps its position, its error and its deadline. Under
-/// load, a read can wait for others to join it, for at most 10 ms after the latest reply.
+/// Concurrent calls of `get` and `children` without a watch are merged into multi-reads while nodes are small. Each call
+/// keeps its position, its error and its deadline. Multi-reads bypass the server's response cache, so they need more of
+/// its heap. With `"merge_reads": false`, only mirrors, backups, queue workers and short `read_many` calls still send
+/// them. If a server limits their size, the connection splits its reads to fit.
 ///
-/// A reply arrives whole, so on a slow network a small read can time out beside large nodes. Multi-reads also bypass
-/// the server's response cache, so they need more of its heap. With `"merge_reads": false`, only mirrors and queue
-/// workers still send them. If a server limits the size of multi-reads, the connection splits its reads to fit.
+/// `max_read_bytes` is the target for the replies to [bulk reads](crate::promises#load-on-servers) in flight. The default is
+/// 32 MiB, or 8 nodes of the size `max_request` if that is more. Scans use at most half of it, and at least one node is
+/// always read. Besides the chance that a sample misses large nodes, the target can be exceeded by:
 ///
-/// `max_read_bytes` bounds the data and names in the replies to [bulk reads](crate::promises#load-on-servers) in
-/// flight. A node of unknown size counts as `max_request`, and the default is 32 MiB, or 8 such nodes if that is more.
-/// At least one node is always read. The timeout of a scan starts again whenever replies arrive. The bound can be
-/// exceeded by:
+/// - nodes that grow after their sizes were read;
+/// - lists of children with very long names, because a stat shows only their number;
+/// - ACLs, which count as small, however many entries they have;
+/// - lone reads, such as the first list of a wildcard, and the lists that restore child watches after a reconnect;
+/// - the read port of a gateway, which has its own limits;
+/// - a mirror's read of the nodes that have just changed, which is one request of about 8 MiB at most.
 ///
-/// - nodes that grow within a few round trips after their sizes were read;
-/// - the lists of a large level in a walk or a wildcard, if other clients delete nodes that it has found. A count of the
-///   subtree bounds those lists, and other names could take the place of the deleted ones in it;
-/// - ACLs, which count as small, like stats, so that up to 1,000 are in flight, however many entries each has;
-/// - lone reads, such as the first list of a wildcard or a mirror's own nodes, which are ordinary calls;
-/// - single reads at a read server, which has its own limits, and where a scan of data has up to 256 in flight;
-/// - the lists that restore child watches after a reconnect, 1,000 at a time;
-/// - a list of children, which counts as 4 KiB for each name and at most as one node, although servers limit neither;
-/// - a mirror's read of the nodes that have just changed. That is one request of at most 8 MiB, judged by sizes that
-///   were read a moment earlier, so the nodes may have grown since.
-///
-/// A scan of up to four cells requests up to 4,000 nodes at its start, and sends no further read once 8 MiB have
-/// arrived. So in a tree of large nodes, each cell can at first receive 8 MiB plus the reads in flight:
-/// `max_read_bytes`, or 256 nodes at a distant read server. A `Conn` of your own that does not forward these requests
-/// to a `ZkConn` gets all 4,000 reads at once.
+/// The timeout of a scan starts again whenever replies arrive. A `Conn` of your own that does not forward a request
+/// unchanged to a `ZkConn` must be able to serve a whole level of a tree, of up to 32,768 nodes, in one `read_many`.
 ///
 /// # Choice of a server
 ///
 /// A session chooses at random among the servers that reply fastest, so a site's members must be able to serve all of
 /// its clients. A session that has failed over to a distant server stays there until its connection breaks.
 ///
-/// Failed dials are retried within 0.5 s. Once the servers have refused connections or had no quorum for 5 s, the
-/// backoff grows to an eighth of the session timeout, or 4 s at most. So an idle session can expire that much earlier
-/// in an outage, but it outlasts refusals of half its timeout.
-///
-/// The backoff stays short while the session has a renewed lease or a *direct call* is waiting. Such a call also
-/// interrupts a long backoff. Direct calls are your own: a `get`, a wildcard, the first read of a view or a `follow`,
-/// and the first 10 s of a recipe's wait. The retries of views, caches, mirrors and other background tasks are not
-/// direct calls. A wildcard fails at once for a cell that has refused connections for a second, but only if its last
-/// refusal is under 0.5 s old.
-///
-/// A session without such a lease or call first tries one server at a time. So it can notice the end of a short election
-/// about 0.7 s late, and can wait 5 s for each of two frozen servers before it probes them all.
+/// Failed dials are retried within a second while the session has a lock, or one of your calls is waiting. An idle session
+/// backs off to 4 s at most, so it outlasts an outage of half its timeout, and views recover a few seconds after their cell.
 ///
 /// # Silent servers
 ///
-/// A connection is *silent* while a request is pending and no bytes arrive.
+/// If a server stops replying while a request is pending, the session moves to another server in a few seconds. Writes
+/// that were in flight can then fail with `OutcomeUnknown`, even if the server was only slow.
 ///
-/// - After a twentieth of the session timeout, or 1.5 s at most, the servers are probed. The session moves if its
-///   server ignores the probe while another one is serving.
-/// - Behind a load balancer, neither probes nor new connections can choose a member. A frozen member can then delay an
-///   acquire by about 10 s instead of 3.5 s, and other calls may time out. So list every member in `addrs`.
-/// - If its server replies to the probe, the connection is replaced when a renewal has used a sixth of the session
-///   timeout, or a call has used half of its time. Some writes then fail with `OutcomeUnknown`, although the server was
-///   only slow. To make that rare, a call's deadline never replaces the connection within 2 s, or within 8 s if the
-///   next reply needs a commit.
-/// - A call above 4 KiB may still be in transit, so its connection is kept for two fifths of the session timeout. The
-///   same applies while no server responds.
-/// - A client that sends no requests and has no lease notices a frozen server after two fifths of the session timeout.
-///   Its watch events are late until then.
+/// - Behind a load balancer, the client cannot choose a member, so a frozen member can make calls time out. List every
+///   member in `addrs` instead.
+/// - While a large request may still be in transit, or no server responds, the connection is kept for two fifths of the
+///   session timeout.
+/// - A client that sends no requests and has no lease also needs that long to notice a frozen server. Its watch events
+///   are late until then.
 ///
 /// A silent address does not delay connections to the others. If it is the only address, it can cost a short lease,
 /// because each attempt to connect can wait for up to 16 s.
@@ -186,10 +161,8 @@ use shared_session::CellMembership;
 /// - Bulk reads of more than 32 nodes share one queue, so they wait for earlier scans.
 /// - On a slow network, these transfers can delay other calls and cost a lock:
 ///   - many large single reads or writes, or 1,000 requests to a very slow server;
-///   - a scan that reaches large nodes after small ones, on a server less than 3 ms away;
-///   - a scan's first lists, its ACLs, and its minimum of 512 KiB or two large nodes;
-///   - up to 32 nodes of a wildcard, listing or mirror.
-/// - On a slow link, a scan can request a node's size more than once.
+///   - a scan whose sample has missed large nodes, if the session timeout is short;
+///   - up to 32 nodes of a wildcard, a listing or a mirror.
 #[doc(alias = "DialZk")]
 #[derive(Clone)]
 pub struct ZkConn {

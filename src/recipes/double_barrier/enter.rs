@@ -263,13 +263,9 @@ impl<'a> Entrant<'a> {
 
     /// Reads the barrier once, and acts on it. Returns the step that it has taken, so after `Wait` the wait is over.
     async fn take_step(&mut self) -> Result<EntryStep> {
-        // `read_ready` returns this stat only for an unreadable `ready`, which the pattern below does not match.
-        let unused_stat = Stat::default();
         // If the new `ready` lists its members, they need not be read.
         if self.expects_ready
-            && let Some((stat, Some(ready))) =
-                read_ready(&self.waiter.conn, self.dir, unused_stat).await?
-            && stat.czxid > self.waiter.stat.czxid
+            && let Some((stat, ready)) = self.read_new_ready().await?
         {
             return self.enter_by_ready(&stat, &ready);
         }
@@ -289,6 +285,15 @@ impl<'a> Entrant<'a> {
             self.wait(view).await?;
         }
         Ok(next)
+    }
+
+    /// Returns `ready`, if it lists its members and is newer than this party's node.
+    async fn read_new_ready(&self) -> Result<Option<(Stat, Ready)>> {
+        // `read_ready` returns this stat only for an unreadable `ready`, which has no list.
+        let unused_stat = Stat::default();
+        let found = read_ready(&self.waiter.conn, self.dir, unused_stat).await?;
+        let found = found.filter(|(stat, _)| stat.czxid > self.waiter.stat.czxid);
+        Ok(found.and_then(|(stat, ready)| Some((stat, ready?))))
     }
 
     /// Deletes this party's node if the earlier round is still in progress at this `version` of the
@@ -527,7 +532,13 @@ impl<'a> Entrant<'a> {
             // client's write.
             ops = ops.set(self.dir, &dir_node.data, Version::Exact(dir_node.stat.version));
         }
-        match self.waiter.conn.multi(ops).await {
+        // Any `ready` that is newer than this party's node decides, so its read can share the round trip.
+        let written = self.waiter.conn.multi(ops).start();
+        let (written, new) = join(written, self.read_new_ready()).await;
+        if let Ok(Some((stat, ready))) = new {
+            return self.enter_by_ready(&stat, &ready);
+        }
+        match written {
             Ok(_) => self.expects_ready = true,
             Err(err) => match (err.kind(), err.index()) {
                 // Another member was faster.

@@ -45,6 +45,8 @@ pub enum Operation {
     Election,
     /// Enters the double barrier `barrier` as its only party.
     DoubleBarrier,
+    /// Enters that barrier with two parties at once.
+    TwoParties,
     /// Puts an item into the queue `queue`, which has been used before.
     FirstPut,
     /// Like `FirstPut`, with a value that has put an item already.
@@ -98,8 +100,9 @@ pub const SCENARIOS: [Scenario; 18] = {
         row("semaphore", Operation::Semaphore, Empty, 1),
         row("election", Operation::Election, Directory("election"), 2),
         row("election, no directory", Operation::Election, Empty, 3),
-        row("double barrier", Operation::DoubleBarrier, Directory("barrier"), 4),
-        row("double barrier, no directory", Operation::DoubleBarrier, Empty, 5),
+        row("double barrier", Operation::DoubleBarrier, Directory("barrier"), 3),
+        row("double barrier, two parties", Operation::TwoParties, Directory("barrier"), 5),
+        row("double barrier, no directory", Operation::DoubleBarrier, Empty, 4),
         row("queue, first put", Operation::FirstPut, Empty, 2),
         row("queue, later put", Operation::LaterPut, Empty, 1),
         row("wildcard resolve, 1,000 tablets", Operation::Resolve, Tablets(1000), 2),
@@ -219,6 +222,11 @@ impl RoundTripRig {
             Operation::DoubleBarrier => {
                 let barrier = DoubleBarrier::new(conn, format!("{top}/barrier"), "only", 1);
                 Box::new(barrier.enter().await?)
+            }
+            Operation::TwoParties => {
+                let [one, other] = ["a", "b"]
+                    .map(|id| DoubleBarrier::new(conn.clone(), format!("{top}/barrier"), id, 2));
+                Box::new(tokio::try_join!(one.enter(), other.enter())?)
             }
             Operation::FirstPut | Operation::LaterPut => {
                 queue.put("item").await?;
