@@ -151,7 +151,7 @@ pub(super) async fn plan(
         reversal.plan.push(edit);
     }
     reversal.reverts.cell = progress.cell;
-    reversal.reverts.edits.retain(|(_, key)| !reversal.unreverted.has_key(*key));
+    reversal.reverts.edits.retain(|(_, key)| !reversal.unreverted.is_unfinished(*key));
     Ok(reversal)
 }
 

@@ -2,11 +2,11 @@
 
 use std::collections::HashSet;
 
-use zkcells::Result;
+use zkcells::{Result, ZkPath};
 
 use super::plan::key_of;
 use super::progress::CellProgress;
-use super::{CellPlan, EditState, Rollout, RolloutEvent};
+use super::{CellPlan, Edit, EditState, Rollout, RolloutEvent};
 
 /// The most edits in one event, which is one line of the journal.
 const MAX_EDITS_PER_EVENT: usize = 8192;
@@ -44,7 +44,8 @@ impl Reverts {
     }
 }
 
-/// Returns the [`key_of`] each path that has an edit in `cells` which is not known to be applied.
+/// Returns the [`key_of`] each path that has an edit in `cells` which is not known to be applied, and of the ancestors
+/// that such an edit needs.
 pub(super) fn unfinished_nodes<'a>(
     cells: impl IntoIterator<Item = (&'a CellPlan, &'a CellProgress)>,
 ) -> Result<HashSet<u64>> {
@@ -55,9 +56,18 @@ pub(super) fn unfinished_nodes<'a>(
         }
         for (position, edit) in plan.edits.iter().enumerate() {
             if progress.state(position) != EditState::Applied {
-                unfinished.insert(key_of(edit?.path()));
+                let edit = edit?;
+                unfinished.insert(key_of(edit.path()));
+                if let Edit::Create(node) = edit {
+                    unfinished.extend(ancestor_keys(&node.path));
+                }
             }
         }
     }
     Ok(unfinished)
+}
+
+/// Returns the [`key_of`] each ancestor of `path`.
+pub(super) fn ancestor_keys(path: &ZkPath) -> impl Iterator<Item = u64> + use<> {
+    std::iter::successors(path.parent(), ZkPath::parent).map(key_of)
 }

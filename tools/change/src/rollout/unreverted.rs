@@ -7,6 +7,7 @@ use std::collections::{HashMap, HashSet};
 
 use zkcells::{Error, ErrorKind, ZkPath};
 
+use super::reverts::ancestor_keys;
 use super::{Edit, OPERATION, key_of};
 use crate::openness::admits_others;
 
@@ -46,6 +47,8 @@ pub(super) struct UnrevertedNodes {
     /// The kinds among `errors`. An error of a new kind is kept even beyond [`MAX_PROBLEMS`].
     kinds: Vec<ErrorKind>,
     paths: HashSet<u64>,
+    /// The ancestors of the deleted nodes that are not restored.
+    needed_ancestors: HashSet<u64>,
     /// The nodes whose old ACL is not restored.
     with_other_acl: HashSet<u64>,
     /// Why the children of a node cannot be written, by the key of its path and of the kind of the edit.
@@ -61,8 +64,10 @@ impl UnrevertedNodes {
     /// Notes that `edit`, or its inverse, is not written.
     pub(super) fn add(&mut self, edit: &Edit, why: Error) {
         let is_new = self.paths.insert(key_of(edit.path()));
-        if matches!(edit, Edit::SetAcl { .. }) {
-            self.with_other_acl.insert(key_of(edit.path()));
+        match edit {
+            Edit::SetAcl { .. } => _ = self.with_other_acl.insert(key_of(edit.path())),
+            Edit::Delete(node) => self.needed_ancestors.extend(ancestor_keys(&node.path)),
+            _ => {}
         }
         // One conflict stops all edits of its node, but is reported only once.
         if is_new || why.kind() != ErrorKind::BadVersion {
@@ -123,12 +128,12 @@ impl UnrevertedNodes {
     }
 
     pub(super) fn contains(&self, path: &ZkPath) -> bool {
-        self.has_key(key_of(path))
+        self.paths.contains(&key_of(path))
     }
 
-    /// Whether the node stays whose path has this [`key_of`].
-    pub(super) fn has_key(&self, key: u64) -> bool {
-        self.paths.contains(&key)
+    /// Whether the next rollback must look again at the node whose path has this [`key_of`].
+    pub(super) fn is_unfinished(&self, key: u64) -> bool {
+        self.paths.contains(&key) || self.needed_ancestors.contains(&key)
     }
 
     /// Returns why the `inverse` of an edit must not be written, given what has stayed so far.

@@ -259,6 +259,12 @@ fn is_undone(change: &Listed) -> bool {
     matches!(change.ending, Some(Ending::RolledBack | Ending::PartlyRolledBack))
 }
 
+/// Whether an undo of the change `id` has itself been undone.
+fn was_redone(journal: &Journal, id: ChangeId) -> Result<bool, Error> {
+    let mut later = journal.changes()?.take_while(|later| later.id > id);
+    Ok(later.any(|it| it.header.undoes == Some(id) && is_undone(&it)))
+}
+
 /// Whether `change` reverts the first change of its chain. The undo of an undo repeats that change instead.
 fn is_undo(journal: &Journal, change: &Listed) -> bool {
     !reverted_changes(journal, change).count().is_multiple_of(2)
@@ -409,6 +415,11 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
         _ if !rollback.has_written => print_message("there was nothing to roll back"),
         _ => {}
     }
+    if listed.header.is_move() && !rollback.problems.is_empty() {
+        print_message(
+            "to remove copies that stay, compare the trees with zk diff, and then use zk rm -r",
+        );
+    }
     Ok(())
 }
 
@@ -422,8 +433,9 @@ async fn undo_round(
 ) -> Result<ControlFlow<()>, Stop> {
     let id = listed.id;
     let (mut original, mut file) = journal.load(id)?;
-    // The repeat of a complete rollback is meant to do it again, and needs a review below.
-    if listed.ending == Some(Ending::RolledBack) {
+    // A repeat after a complete rollback, or after a redo, is meant to revert everything again. It needs a review below.
+    let is_repeat = listed.ending == Some(Ending::RolledBack) || was_redone(journal, id)?;
+    if is_repeat {
         original.rollout.forget_reverted();
     }
     let reverted = original.rollout.reverted_edits();
@@ -455,14 +467,13 @@ async fn undo_round(
     } else if args.other_tree && plan.deletes() > 0 {
         check_distinct_sides(&*conn, done, &plan).await?;
     }
-    let is_repeated = listed.ending == Some(Ending::RolledBack) && !rollback.has_written;
     // After an unconfirmed write, a missing or changed node may be that write's doing.
     if (args.confirm.yes || !prompt::is_possible())
         && !args.confirm.dry_run
         && !plan.is_empty()
         && !original.rollout.has_unconfirmed_writes()
     {
-        if is_repeated {
+        if is_repeat && !rollback.has_written {
             return Err(needs_review(
                 "this change was already rolled back, so a repeat would revert later writes, or restore consumed nodes",
             ));
@@ -488,10 +499,10 @@ async fn undo_round(
             view.notes
                 .push(format!("reverts {}", counted(plan.unconfirmed_nodes(), "unconfirmed edit")));
         }
-        // A rollback that was killed has not recorded what it has reverted.
-        let is_repeated =
-            original.rollout.is_rolling_back() && (reverted == 0 || listed.ending.is_none());
-        view.notes.extend((is_repeated && !plan.is_empty()).then(|| REPEAT_NOTE.into()));
+        // Neither a rollback that was killed, nor that of an unconfirmed write, is recorded.
+        let may_revert_twice = original.rollout.is_rolling_back()
+            && (reverted == 0 || listed.ending.is_none() || plan.unconfirmed_nodes() > 0);
+        view.notes.extend((may_revert_twice && !plan.is_empty()).then(|| REPEAT_NOTE.into()));
         view.notes.extend(restores_consumed.then(|| COPY_GONE_NOTE.into()));
         view.notes.extend((is_only_delete && !plan.is_empty()).then(|| ORIGINALS_NOTE.into()));
         let plan_args = PlanArgs::confirming(args.confirm);
