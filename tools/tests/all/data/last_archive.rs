@@ -153,3 +153,22 @@ async fn the_file_is_kept_if_the_saved_nodes_were_all_created_again() {
         assert!(zk(&work, "after", &command, 3).contains("has lost all saved"));
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_older_ancestor_rules_out_a_wipe_but_the_root_of_the_cell_does_not() {
+    for (saved, deleted, expected) in
+        [("/zk/a/app/db", "/zk/a/app/db", 0), ("/zk/a", "/zk/a/app", 3)]
+    {
+        for (command, _) in COMMANDS {
+            let (work, server) = (Workdir::new("{}"), server(r#"{"/zk/a": ""}"#).await);
+            std::fs::write(work.dir.join("one"), json!({ "a": server.address() }).to_string())
+                .unwrap();
+            let command = command.replace("PATH", saved);
+            zk(&work, "one", "create -p /zk/a/app/db/a 1", 0);
+            zk(&work, "one", &command, 0);
+            zk(&work, "one", &format!("rm -r --force-top {deleted}"), 0);
+            zk(&work, "one", "create -p /zk/a/app/db/lock x", 0);
+            zk(&work, "one", &command, expected);
+        }
+    }
+}

@@ -49,8 +49,8 @@ impl Histories {
             known.path = path.clone();
             known.zxid = zxid;
         }
-        // Every ensemble has its root and `/zookeeper` from the start, so they survive a wipe.
-        if stat.ctime > 0 {
+        // The root of a cell may survive a wipe, and every ensemble has `/zookeeper` from the start.
+        if stat.ctime > 0 && !is_cell_root(path) {
             known.created = (known.created.0.min(stat.ctime), known.created.1.max(stat.ctime));
         }
     }
@@ -142,16 +142,39 @@ impl NewArchive<'_> {
             return Ok(Some((path, "it has a lower zxid than in the existing file")));
         }
         // A wiped cell may have passed the saved zxid, but it cannot have a node from before the wipe.
-        let is_all_new = |path: &&ZkPath| {
+        let saved = last.paths.iter().chain(histories.map(|it| &it.path)).filter(is_saved_again);
+        let mut seen = BTreeSet::new();
+        for path in saved {
             let cell = cell_of(path.as_str());
-            let times = self.histories.0.get(cell).zip(last.created_by(cell));
-            times.is_some_and(|(now, saved)| now.created.0 > saved)
-        };
-        let mut saved =
-            last.paths.iter().chain(histories.map(|it| &it.path)).filter(is_saved_again);
-        let lost = saved.find(is_all_new);
-        Ok(lost.map(|path| (path, "its cell has lost all saved nodes, and has only newer ones")))
+            if let Some((now, saved)) = self.histories.0.get(cell).zip(last.created_by(cell))
+                && now.created.0 > saved
+                && seen.insert(cell)
+                && !has_ancestor_from(conn, path, saved).await?
+            {
+                return Ok(Some((
+                    path,
+                    "its cell has lost all saved nodes, and has only newer ones",
+                )));
+            }
+        }
+        Ok(None)
     }
+}
+
+/// Whether `path` or one of its ancestors below the root of its cell was created by `time`.
+async fn has_ancestor_from(conn: &dyn Conn, path: &ZkPath, time: i64) -> Result<bool, Error> {
+    for path in lineage(path).take_while(|it| !is_cell_root(it)) {
+        match conn.exists(path).await {
+            Ok(Some(stat)) if (1..=time).contains(&stat.ctime) => return Ok(true),
+            Err(err) if err.kind() != ErrorKind::NoAuth => return Err(err),
+            _ => {}
+        }
+    }
+    Ok(false)
+}
+
+fn is_cell_root(path: &ZkPath) -> bool {
+    path.as_str().strip_prefix("/zk/") == Some(cell_of(path.as_str()))
 }
 
 /// Returns `path` and its ancestors.
