@@ -17,7 +17,7 @@ use crate::model::{
     if_exists,
 };
 use crate::tree::cut::Value;
-use crate::tree::read::{BatchReader, call_short};
+use crate::tree::read::{BatchReader, call_batch};
 use crate::tree::scan::Entry;
 use crate::tree::walk;
 
@@ -254,7 +254,7 @@ impl Planner<'_> {
         nodes: &[(ZkPath, &Entry)],
     ) -> Result<BTreeMap<ZkPath, Result<DataComparison>>> {
         // The few reads of a usual round must not queue behind a comparison.
-        let send = |request| call_short(&self.trees.target, request);
+        let send = |request| call_batch(&self.trees.target, request, nodes.len());
         let mut reader = BatchReader::new(nodes.iter().map(|(copy, _)| Read::Get(copy.clone())));
         let mut comparisons = BTreeMap::new();
         for (_, source) in nodes {

@@ -18,6 +18,9 @@ pub(super) const MAX_BATCH_NODES: usize = 32_768;
 /// About how many bytes of data and names one batch returns at most.
 pub(super) const BATCH_ROOM: usize = 16 << 20;
 
+/// So few reads overtake the scans of their session.
+const MAX_SHORT_READS: usize = 32;
+
 /// Nodes up to this size count as equally large.
 const SMALLEST_CLASS_BYTES: usize = 64;
 
@@ -31,12 +34,16 @@ pub(crate) type Sender<'a> = &'a (dyn Fn(Request) -> Pending<Reply> + Sync);
 
 /// Like `read_many`, but even a few reads are bulk reads, and the timeout starts again with each reply.
 pub fn read_batch(conn: &dyn Conn, reads: Vec<Read>) -> Pending<Replies> {
-    send_batch(&|request| call_short(conn, request), reads)
+    let total = reads.len();
+    send_batch(&|request| call_batch(conn, request, total), reads)
 }
 
-/// Sends a bulk read that does not queue behind scans, unless it has many nodes.
-pub(crate) fn call_short(conn: &dyn Conn, request: Request) -> Pending<Reply> {
-    conn.call(request.with(|new| new.bulk.scheduling = Scheduling::Short))
+/// Sends one batch of `total` reads. If those are few, it does not queue behind scans.
+///
+/// The length of the batch cannot decide that, because the largest nodes come in the shortest batches.
+pub(crate) fn call_batch(conn: &dyn Conn, request: Request, total: usize) -> Pending<Reply> {
+    let scheduling = if total <= MAX_SHORT_READS { Scheduling::Short } else { Scheduling::Scan };
+    conn.call(request.with(|new| new.bulk.scheduling = scheduling))
 }
 
 pub(super) fn send_batch(send: Sender<'_>, reads: Vec<Read>) -> Pending<Replies> {
@@ -111,10 +118,10 @@ pub(super) async fn read_within(
     replies
 }
 
-/// Returns how many nodes like those of `replies` fit into `room`, with a margin.
+/// Returns how many nodes with data like that in `replies` fit into `room`, with a margin.
 pub(super) fn nodes_that_fit(replies: &[Option<Result<ReadReply>>], room: usize) -> usize {
-    let found = || replies.iter().flatten();
-    let mean = found().flatten().map(ReadReply::bytes).sum::<usize>() / found().count().max(1);
+    let nodes = || replies.iter().flatten().flatten().filter(|it| matches!(it, ReadReply::Node(_)));
+    let mean = nodes().map(ReadReply::bytes).sum::<usize>() / nodes().count().max(1);
     (room / 4 * 3 / mean.max(1)).max(1)
 }
 

@@ -13,7 +13,7 @@ use crate::model::{
     ZkPath,
 };
 use crate::runtime::join::join_all;
-use crate::tree::read::{BatchReader, call_short};
+use crate::tree::read::{BatchReader, call_batch};
 
 /// The result of a search, even if no cell has replied.
 #[derive(Debug, Default)]
@@ -432,8 +432,9 @@ impl<'a> CellSearch<'a> {
                 .await;
             return self.note(path, reply.and_then(|reply| read.reply(reply)), &mut accept);
         }
+        let total = paths.len();
         let send = |request: Request| {
-            call_short(conn, request.with(|new| new.bulk.fails_fast = fails_fast))
+            call_batch(conn, request.with(|new| new.bulk.fails_fast = fails_fast), total)
         };
         let mut reader = BatchReader::new(paths.into_iter().map(read));
         while !self.is_conn_failed

@@ -600,7 +600,8 @@ impl CacheState {
 
     /// Returns the cached reply to each of `reads`. One miss in a cell discards all hits in that cell.
     ///
-    /// A reply from the servers could be newer than the cached replies, including the replies that follow it.
+    /// A reply from the servers could be newer than the cached replies, including the replies that follow it. A scan needs
+    /// that order only among the reads of one node.
     fn find_many(&self, request: &Request, reads: &[Read]) -> Vec<Option<Hit>> {
         let subtrees: Vec<_> =
             reads.iter().map(|read| self.subtrees.of(read.path().as_str())).collect();
@@ -610,6 +611,16 @@ impl CacheState {
             self.find(subtree, &request, ReadKind::of(read), self.options.acl_bound)
         };
         let mut hits: Vec<Option<Hit>> = reads.iter().zip(&subtrees).map(find).collect();
+        if request.bulk.scheduling == Scheduling::Scan {
+            let mut rest = hits.as_mut_slice();
+            for node in reads.chunk_by(|one, other| one.path() == other.path()) {
+                let Some(own) = rest.split_off_mut(..node.len()) else { break };
+                if !own.iter().all(|hit| hit.as_ref().is_some_and(|hit| hit.ticket.is_current())) {
+                    own.fill_with(|| None);
+                }
+            }
+            return hits;
+        }
         let mut incomplete: Vec<&WatchedSubtree> = Vec::new();
         for (hit, subtree) in hits.iter().zip(&subtrees) {
             // An event may have arrived between two lookups.
@@ -674,7 +685,11 @@ impl CacheState {
         let request = request.subrequest(Op::ReadMany(Vec::new()), request.path.clone());
         let missing = reads.clone();
         let fetch = move |cache: &Arc<Self>, request: Request| {
-            cache.fetch_missing(&request, missing.clone(), missing.iter().map(|_| None).collect())
+            let hits = match request.bulk.scheduling {
+                Scheduling::Scan => cache.find_many(&request, &missing),
+                _ => missing.iter().map(|_| None).collect(),
+            };
+            cache.fetch_missing(&request, missing.clone(), hits)
         };
         let path = request.path.clone();
         let served = self.fetch_or_fall_back(request, &reads, Box::new(fetch));

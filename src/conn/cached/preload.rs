@@ -50,8 +50,7 @@ impl CacheState {
                 Ok(ReadReply::Children(names)) => {
                     names.iter().for_each(|name| reader.push(Read::Get(path.child(name)), None));
                 }
-                // The next round reads the rest.
-                Err(err) if err.is_unavailable() => return,
+                // After an error, the next round reads the node.
                 _ => {}
             }
         }

@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use super::read_limits::{Pace, ReadLimits};
-use crate::model::{NodeSize, Read, Stat};
+use crate::model::{NodeSize, Read};
 
 /// What the reply to a read has besides data and names.
 pub(super) const REPLY_OVERHEAD: usize = 80;
@@ -191,10 +191,12 @@ impl Batcher {
         end < length
     }
 
-    /// Notes the reply to the sample of the reads at `positions`. A node without a `stat` will return no data either.
-    pub(super) fn sampled(&mut self, positions: Range<usize>, stat: Option<&Stat>) {
+    /// Notes the reply to the sample of the reads at `positions`. Without a `size`, their node stays unseen.
+    pub(super) fn sampled(&mut self, positions: Range<usize>, size: Option<NodeSize>) {
         self.missing_stats -= 1;
-        self.note_node(positions, stat.map(NodeSize::of).unwrap_or_default());
+        if let Some(size) = size {
+            self.note_node(positions, size);
+        }
     }
 
     fn note_node(&mut self, positions: Range<usize>, size: NodeSize) {
@@ -284,9 +286,8 @@ mod tests {
             for batch in sent {
                 match batch {
                     Batch::Sample(node) => {
-                        let stat =
-                            Stat { data_length: sizes[node.start] as i32, ..Stat::default() };
-                        batcher.sampled(node, Some(&stat));
+                        let size = NodeSize { data: sizes[node.start], names: 0 };
+                        batcher.sampled(node, Some(size));
                     }
                     Batch::Reads(positions, expected) => {
                         batcher.replied(expected);

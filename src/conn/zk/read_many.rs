@@ -5,6 +5,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use zkcells_wire::rules::MultiReadLimits;
 
@@ -19,8 +20,8 @@ use crate::model::{
 
 /// The most requests of one call without a result: those of one round trip, and as many that are ready to follow.
 const MAX_REQUESTS: usize = 2000;
-/// The same at a read port, if the caller has limited room. Only replies show sizes there.
-const MAX_UNSIZED_REQUESTS: usize = 256;
+/// The caller's room for each request at a read port, where only replies show sizes.
+const ROOM_PER_UNSIZED_REQUEST: usize = 64 * 1024;
 /// The caller is woken once for this many reads, because waking another thread costs more than a reply.
 const READS_PER_WAKEUP: usize = 128;
 /// The most nodes whose data or children are read regardless of the network's speed. More could fill a slow link.
@@ -42,15 +43,21 @@ pub(super) fn read_many(
         Scheduling::Scan if !may_fill_link && request.bulk.node_size.is_none() => Scheduling::Short,
         other => other,
     };
+    let timeout = request.deadline().remaining();
     if request.bulk.scheduling != Scheduling::Scan || limits.pace().is_some() {
         // Requests must be queued before this function returns.
-        return Pending::new(ReadMany::start(queue, limits, reads, request).finish());
+        return Pending::new(ReadMany::start(queue, limits, reads, request).finish(timeout));
     }
     // How a scan begins depends on its server.
     let connected = queue.push(request.subrequest(Op::Session, request.path.clone()));
     Pending::new(async move {
         match connected.await {
-            Ok(_) => ReadMany::start(queue, limits, reads, request).finish().await,
+            Ok(_) => {
+                if request.bulk.has_timeout_per_reply {
+                    request = request.with_timeout(timeout);
+                }
+                ReadMany::start(queue, limits, reads, request).finish(timeout).await
+            }
             Err(err) => {
                 Ok(Reply::Many(reads.iter().map(|read| Err(error_of(read, &err))).collect()))
             }
@@ -105,8 +112,8 @@ impl ReadMany {
                 None if pace.is_read_port => batcher.assume(NodeSize::default()),
                 None => batcher.sample(pace.sample, fastrand::shuffle),
             }
-            if pace.is_read_port && template.bulk.room.is_some() && gets > 0 {
-                max_requests = MAX_UNSIZED_REQUESTS;
+            if let Some(room) = template.bulk.room.filter(|_| pace.is_read_port && gets > 0) {
+                max_requests = room.div_ceil(ROOM_PER_UNSIZED_REQUEST);
             }
         }
         let sent = VecDeque::new();
@@ -127,29 +134,26 @@ impl ReadMany {
     }
 
     /// Awaits all replies, and returns them in the order of the caller's reads.
-    fn finish(mut self) -> impl Future<Output = Result<Reply>> {
-        let timeout = self.template.deadline().remaining();
-        async move {
-            while let Some((count, last)) = self.next_group() {
-                let reply = (&mut *last).await;
-                let is_alive = !reply.as_ref().is_err_and(Error::is_unavailable);
-                // The reply is put back, so that the loop accepts all in their order.
-                *last = Pending::ready(reply);
-                if self.template.bulk.has_timeout_per_reply && is_alive {
-                    self.template = self.template.with_timeout(timeout);
-                }
-                for _ in 0..count {
-                    let Some((batch, reply)) = self.sent.pop_front() else { break };
-                    self.accept(batch, reply.await);
-                }
-                self.fill();
+    async fn finish(mut self, timeout: Duration) -> Result<Reply> {
+        while let Some((count, last)) = self.next_group() {
+            let reply = (&mut *last).await;
+            let is_alive = !reply.as_ref().is_err_and(Error::is_unavailable);
+            // The reply is put back, so that the loop accepts all in their order.
+            *last = Pending::ready(reply);
+            if self.template.bulk.has_timeout_per_reply && is_alive {
+                self.template = self.template.with_timeout(timeout);
             }
-            if self.positions.len() == self.results.len() {
-                return Ok(Reply::Many(self.results));
+            for _ in 0..count {
+                let Some((batch, reply)) = self.sent.pop_front() else { break };
+                self.accept(batch, reply.await);
             }
-            let results = self.positions.iter().filter_map(|at| self.results.get(*at).cloned());
-            Ok(Reply::Many(results.collect()))
+            self.fill();
         }
+        if self.positions.len() == self.results.len() {
+            return Ok(Reply::Many(self.results));
+        }
+        let results = self.positions.iter().filter_map(|at| self.results.get(*at).cloned());
+        Ok(Reply::Many(results.collect()))
     }
 
     /// Returns the pace of a scan. Other calls are queued at once, and the driver counts their nodes with the largest size.
@@ -220,8 +224,15 @@ impl ReadMany {
     fn accept(&mut self, batch: Batch, reply: Result<Reply>) {
         let positions = match batch {
             Batch::Sample(node) => {
-                let stat = if let Ok(Reply::Exists(stat, _)) = &reply { *stat } else { None };
-                self.batcher.sampled(node.clone(), stat.as_ref());
+                let size = match &reply {
+                    Ok(Reply::Exists(stat, _)) => {
+                        Some(stat.as_ref().map(NodeSize::of).unwrap_or_default())
+                    }
+                    // Such a node returns no data either.
+                    Err(err) if err.kind() == ErrorKind::NoAuth => Some(NodeSize::default()),
+                    _ => None,
+                };
+                self.batcher.sampled(node.clone(), size);
                 if self.batcher.wants_only_stats() {
                     self.store(node.start, |read| {
                         read.reply(reply.map_err(|err| error_of(read, &err))?)

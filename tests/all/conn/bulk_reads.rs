@@ -171,6 +171,16 @@ async fn a_scan_does_not_fill_a_slow_link() {
 }
 
 #[tokio::test]
+async fn the_short_batches_of_a_wildcard_over_large_nodes_are_paced() {
+    let (_server, proxy, _) = serve(0, 40).await;
+    let conn = distant(&proxy).await;
+    let nodes = zkcells::wildcard::read(&conn, "/d/*").await.unwrap().complete().unwrap();
+    assert_eq!(nodes.len(), 40);
+    let largest = proxy.log().iter().map(|entry| entry.bytes).max().unwrap();
+    assert!(largest < MIB, "{largest}");
+}
+
+#[tokio::test]
 async fn a_scan_of_a_near_server_starts_with_few_nodes() {
     let (_server, proxy, paths) = serve(0, 40).await;
     let conn = ScopedConn::new(connect(&proxy.addr(), PATIENT).await).with_timeout(LIMIT);
@@ -458,6 +468,29 @@ mod real_time {
         assert!(guard.loss().is_none());
         let most = most_bytes_in_flight(&proxy.log());
         assert!(most < 5 * MIB, "{most}");
+    }
+
+    #[tokio::test]
+    async fn scans_of_hidden_large_nodes_on_a_slow_link_cost_no_lock_with_the_default_session() {
+        let (server, _, _) = serve(5000, 0).await;
+        let direct = server.ensemble().connect();
+        for n in 2000..2040 {
+            direct.set(format!("/d/{n}"), vec![b'x'; 1_000_000], Version::Any).await.unwrap();
+        }
+        // Each scan has its own link, and its own order of the nodes.
+        let scans = (0..crate::support::random::rounds(10, 40)).map(async |n| {
+            let proxy = FaultProxy::start(&server.connect_string()).await.unwrap();
+            proxy.round_trip(Duration::from_millis(50));
+            let conn = Arc::new(ZkConn::connect(&proxy.addr(), Default::default()).await.unwrap());
+            let guard = Lock::new(conn.clone(), format!("/lock{n}")).acquire().await.unwrap();
+            proxy.throttle(Some(1_000_000));
+            let nodes: Vec<_> =
+                tree::read(conn.clone(), "/d").map_ok(drop).try_collect().await.unwrap();
+            assert_eq!(nodes.len(), 5001);
+            assert!(guard.loss().is_none());
+            most_bytes_in_flight(&proxy.log())
+        });
+        println!("most bytes in flight: {:?}", join_all(scans).await);
     }
 
     #[tokio::test]

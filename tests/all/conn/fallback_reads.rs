@@ -264,6 +264,27 @@ async fn wildcards_and_scans_of_a_preloaded_subtree_fall_back() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_scan_reads_only_the_nodes_that_the_cache_lacks() {
+    for options in [CacheOptions::default(), stale_for(HOUR)] {
+        let direct = MemoryConn::new();
+        let nodes = (0..100).map(|n| (format!("/svc/{n}"), ""));
+        tree::create_many(&direct, nodes, Mode::Persistent).await.unwrap();
+        let spy = Arc::new(Spy::new(direct.clone()));
+        let cache = Arc::new(CachedConn::new(spy.clone(), options));
+        let scan = async || {
+            sleep(SECOND).await;
+            spy.take();
+            let nodes: Vec<_> = tree::read(cache.clone(), "/svc").try_collect().await.unwrap();
+            nodes.iter().filter(|node| node.data == "new").count()
+        };
+        assert_eq!([scan().await, scan().await], [0, 0]);
+        direct.set("/svc/50", "new", Version::Any).await.unwrap();
+        assert_eq!(scan().await, 1);
+        assert_eq!(spy.take(), ["read_many(1) /svc/50"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_first_reads_of_a_new_cache_are_served_in_an_outage() {
     let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
     let nyc =

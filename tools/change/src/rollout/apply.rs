@@ -218,6 +218,7 @@ async fn compare_page(
     });
     let protected = protected.collect();
     add_acls(conn, protected).await?;
+    let lacks_node = nodes.iter().any(|node| matches!(node, Ok(None)));
     let mut applied = Vec::new();
     let mut gone = Vec::new();
     let mut conflicts = Vec::new();
@@ -253,7 +254,14 @@ async fn compare_page(
         } else if let Edit::Delete(_) | Edit::Blind(MultiOp::Delete { .. }) = edit {
             // The plan deletes children before their parent, so any further child belongs to another client.
             let deleted = earlier.deleted_children.remove(edit.path()).unwrap_or(0);
-            if node.is_some_and(|node| node.stat.num_children > deleted) {
+            let has_others = |node: &Entry| node.stat.num_children > deleted;
+            let mut is_not_empty = node.is_some_and(has_others);
+            // Bulk reads have no order, so a child may have been deleted after its parent was read.
+            if is_not_empty && lacks_node {
+                let again = read(conn, &progress.pin, &[edit], Detail::Stats).await?.pop();
+                is_not_empty = again.transpose()?.flatten().as_ref().is_some_and(has_others);
+            }
+            if is_not_empty {
                 let err = Error::new(OPERATION, edit.path(), ErrorKind::NotEmpty);
                 conflicts.push((
                     index,

@@ -13,8 +13,8 @@ const PREDICTION_SLACK: usize = 64 * 1024;
 #[derive(Default)]
 pub(super) struct LinkSpeed {
     fastest: Option<Duration>,
-    /// The time and the size of the replies that have arrived since the latest answered request was sent.
-    arrivals: VecDeque<(Moment, usize)>,
+    /// The replies that have arrived since the latest answered request was sent.
+    arrivals: VecDeque<Arrival>,
     arrived_bytes: usize,
     /// `bytes_per_second` at the latest reply, and the time of that reply.
     rate: Option<(f64, Moment)>,
@@ -23,19 +23,29 @@ pub(super) struct LinkSpeed {
     received: usize,
 }
 
+/// A reply, and the time in which it can have travelled.
+struct Arrival {
+    start: Moment,
+    end: Moment,
+    bytes: usize,
+}
+
 impl LinkSpeed {
     /// Notes a reply of `bytes` to a request that was sent at `sent`.
     ///
     /// As in BBR, the rate is what has arrived while a request was in flight, divided by that time.
     pub(super) fn replied(&mut self, bytes: usize, sent: Moment, now: Moment) {
-        while let Some((_, earlier)) = self.arrivals.pop_front_if(|(at, _)| *at <= sent) {
-            self.arrived_bytes -= earlier;
+        let start = self.arrivals.back().map_or(sent, |last| last.end.max(sent));
+        while let Some(earlier) = self.arrivals.pop_front_if(|it| it.end <= sent) {
+            self.arrived_bytes -= earlier.bytes;
         }
-        self.arrivals.push_back((now, bytes));
+        self.arrivals.push_back(Arrival { start, end: now, bytes });
         self.arrived_bytes += bytes;
-        let took = now.duration_since(sent).max(Duration::from_micros(1));
-        self.fastest = Some(self.fastest.map_or(took, |fastest| fastest.min(took)));
-        let rate = self.arrived_bytes as f64 / took.as_secs_f64();
+        let since = |start: Moment| now.duration_since(start).max(Duration::from_micros(1));
+        self.fastest = Some(self.fastest.map_or(since(sent), |fastest| fastest.min(since(sent))));
+        // Most of a large reply may have travelled before this request was sent.
+        let first = self.arrivals.front().map_or(sent, |first| first.start.min(sent));
+        let rate = self.arrived_bytes as f64 / since(first).as_secs_f64();
         self.rate = Some((rate.max(self.bytes_per_second(now) as f64), now));
     }
 
@@ -59,5 +69,20 @@ impl LinkSpeed {
     /// The shortest time that a reply has taken.
     pub(super) fn round_trip(&self) -> Option<Duration> {
         self.fastest
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_read_near_the_end_of_a_large_reply_does_not_inflate_the_rate() {
+        let start = Moment::now();
+        let at = |millis| start + Duration::from_millis(millis);
+        let mut speed = LinkSpeed::default();
+        speed.replied(1_000_000, at(0), at(1000));
+        speed.replied(100, at(950), at(1010));
+        assert!(speed.bytes_per_second(at(1010)) <= 1_000_000);
     }
 }
