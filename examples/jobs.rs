@@ -13,8 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use zkcells::recipes::{Counter, Group, LiveValue, NewItem, Queue, Semaphore, TypedNode};
-use zkcells::{Cells, Conn, Error, ErrorKind, MetaConn, MountedConn, tree};
+use zkcells::recipes::{
+    Counter, Group, ItemState, LiveValue, NewItem, Queue, Semaphore, TypedNode,
+};
+use zkcells::{Cells, Conn, Error, MetaConn, MountedConn, tree};
 
 #[derive(Serialize, Deserialize)]
 struct Config {
@@ -62,7 +64,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(cells.close().await?)
 }
 
-/// Works on jobs until none is ready. A real worker would wait for more.
+/// Works on jobs until none is left.
 async fn work(
     conn: Arc<MountedConn>,
     name: String,
@@ -73,30 +75,32 @@ async fn work(
     let membership = workers.join(&name, "").await?;
     println!("{name} has joined; the group has {} members", workers.members().await?.len());
     let storage = Semaphore::new(conn, "/thumbnails/storage", 2);
-    loop {
-        let (job, claim) = match queue.take_json::<Job>().within(Duration::ZERO).await {
-            Err(err) if err.kind() == ErrorKind::Timeout => break,
-            taken => taken?,
-        };
-        let permit = storage.acquire().await?;
+    // The loop removes a job after `Ok`. After an error it retries the job, and sets it aside after three attempts. An
+    // outage uses no attempt, so `?` is safe on any call of zkcells.
+    let run = queue.run_json(until_drained(&queue), async |job: Job, delivery| {
+        let permit = storage.acquire().until(delivery.stopped()).await?;
         // The work stops if the permit or the claim is lost.
-        let resized = tokio::select! {
-            biased;
-            _ = claim.lost() => continue,
-            resized = permit.run(async |_| resize(&job, config.get().width).await) => resized,
-        };
-        match resized {
-            Ok(Ok(())) => match claim.ack().await {
-                Ok(()) => println!("job {} is done: {}", job.id, job.image),
-                Err(err) => println!("job {} may run again: {err}", job.id),
-            },
-            // Dropping the claim gives the job back. After three attempts it is set aside.
-            Ok(Err(why)) => println!("job {} has failed: {why}", job.id),
-            Err(err) => println!("job {} was interrupted: {err}", job.id),
+        let resized = permit.run(async |_| resize(&job, config.get().width).await).await?;
+        match &resized {
+            Ok(()) => println!("job {} is done: {}", job.id, job.image),
+            Err(why) => println!("job {} has failed: {why}", job.id),
         }
-    }
+        Ok(resized?)
+    });
+    run.await?;
     membership.leave().await;
     Ok(())
+}
+
+/// Stands for the signal that shuts a real worker down.
+async fn until_drained(queue: &Queue) {
+    while !queue
+        .list()
+        .await
+        .is_ok_and(|items| items.iter().all(|it| it.state == ItemState::SetAside))
+    {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
 }
 
 /// Stands for the real work, which must be safe to repeat.

@@ -101,7 +101,7 @@ impl SessionOptions {
 
     /// Sets how to encrypt the connections; the default sends plain text.
     ///
-    /// Needs the feature `tls` or `tls-aws-lc-rs`. Has no effect in memory.
+    /// Needs the feature `tls` or `tls-aws-lc-rs`. In memory, it only gives the session the identity of its certificate.
     ///
     /// ```no_run
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

@@ -123,6 +123,17 @@ impl Auth {
         }
     }
 
+    /// Returns the user, if the secret is `user:password`.
+    pub(crate) fn user(&self) -> Option<&str> {
+        let (user, _) = self.secret.expose().split_once(':')?;
+        matches!(self.scheme.as_str(), "digest" | "sasl").then_some(user)
+    }
+
+    /// Returns the scheme with the user, for messages.
+    pub(crate) fn name(&self) -> String {
+        self.user().map_or_else(|| self.scheme.clone(), |user| format!("{}:{user}", self.scheme))
+    }
+
     /// Credentials of a user with a password.
     pub fn digest(user: &str, password: &str) -> Self {
         Auth::new("digest", Secret::new(format!("{user}:{password}")))

@@ -71,7 +71,7 @@ impl Cause {
     }
 
     #[rustfmt::skip]
-    pub(super) fn rules(self) -> ErrorRules {
+    pub(crate) fn rules(self) -> ErrorRules {
         use Stage::{Called, Established};
         let (is_transient, is_unavailable, is_outage, ends_session, hides_node, outlasted) = match self {
             Cause::NoReply             => (true,  true,  true,  false, false, Some(Called)),

@@ -1,5 +1,6 @@
 //! The error type: operation, path, kind, and what to do.
 
+use std::cell::Cell;
 use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
@@ -458,8 +459,29 @@ pub fn if_exists<T>(found: Result<T>) -> Result<Option<T>> {
     }
 }
 
+thread_local! {
+    /// The error of this crate that this thread has displayed last.
+    static LAST_DISPLAYED: Cell<Option<(ErrorKind, Cause)>> = const { Cell::new(None) };
+}
+
+/// Returns the text of a caller's `err` with its sources, and the errors of this crate among them.
+///
+/// A downcast would miss most: `anyhow`, `#[error(transparent)]` and `io::Error` hide the error that they wrap. But they
+/// all display it.
+pub(crate) fn error_chain(err: &(dyn StdError + 'static)) -> (String, Vec<(ErrorKind, Cause)>) {
+    let mut texts = Vec::new();
+    let mut own = Vec::new();
+    for link in std::iter::successors(Some(err), |link| (*link).source()) {
+        LAST_DISPLAYED.set(None);
+        texts.push(link.to_string());
+        own.extend(LAST_DISPLAYED.take());
+    }
+    (texts.join(": "), own)
+}
+
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        LAST_DISPLAYED.set(Some((self.kind(), self.cause())));
         let ErrorData { op, path, kind, detail, index, .. } = &*self.0;
         write!(f, "{op}")?;
         if let Some(index) = index {

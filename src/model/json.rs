@@ -60,6 +60,11 @@ fn describe<T>(err: &serde_json::Error) -> String {
     let is_mismatch = text.starts_with("invalid type: ") || text.starts_with("invalid value: ");
     let reason = match text.rsplit_once(", expected ") {
         Some((_, expected)) if is_mismatch => format!(": expected {expected}"),
+        Some((_, expected))
+            if text.starts_with("unknown variant `") && !text.ends_with("no variants") =>
+        {
+            format!(": unknown variant, expected {expected}")
+        }
         _ if text.starts_with("missing field `") || text.starts_with("duplicate field `") => {
             format!(": {text}")
         }

@@ -1,6 +1,7 @@
 //! `Partial`: the result of a read that spans cells or subtrees, of which some may have failed.
 
-use super::error::{Error, Result};
+use super::error::{Error, ErrorKind, Result};
+use super::namespace::Position;
 use super::path::ZkPath;
 
 /// What a read has found, and the parts of the tree that it could not read.
@@ -33,6 +34,35 @@ impl<T> Partial<T> {
     /// The first error in [`failed`](Self::failed).
     pub fn complete(self) -> Result<Vec<T>> {
         self.failed.into_iter().next().map_or(Ok(self.found), |failed| Err(failed.error))
+    }
+
+    /// Returns the names of the cells that have failed as a whole, sorted. Single nodes that are unreadable, or do not decode,
+    /// do not make their cell count.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::{Cells, MemoryConn, MetaConn, Mode, tree, wildcard};
+    /// let cells = Cells::builder().cell("nyc", "memory:").cell("sjc", "memory:").local_cell("nyc");
+    /// let sjc = MemoryConn::new();
+    /// let conn = MetaConn::new(cells.build()?).with_conn("sjc", sjc.clone())?;
+    /// tree::create_all(&conn, "/zk/nyc/port", "not a number", Mode::Persistent).await?;
+    /// sjc.lose_connection();
+    /// let ports = wildcard::read_json::<u16>(&conn, "/zk/*/port").await?;
+    /// assert_eq!(ports.failed.len(), 2);
+    /// assert_eq!(ports.failed_cells(), ["sjc"]);
+    /// # Ok(()) }
+    /// ```
+    pub fn failed_cells(&self) -> Vec<&str> {
+        let is_whole = |it: &&Failed| {
+            it.error.is_unavailable()
+                || (Position::of(&it.prefix).is_cell_root()
+                    && it.error.kind() != ErrorKind::BadData)
+        };
+        let whole = self.failed.iter().filter(is_whole);
+        let mut cells: Vec<_> = whole.filter_map(|it| Position::of(&it.prefix).cell()).collect();
+        cells.sort_unstable();
+        cells.dedup();
+        cells
     }
 }
 

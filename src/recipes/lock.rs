@@ -307,8 +307,9 @@ mod tests {
         assert_eq!(
             err.to_string(),
             format!(
-                "acquire /app/lock: timed out: 1 ahead, the next of them {}",
-                held.path().name()
+                "acquire /app/lock: timed out: 1 ahead, the next of them {}; held by {}",
+                held.path().name(),
+                crate::recipes::Owner::here("")
             )
         );
         let err = second.acquire().within(Duration::from_millis(1)).await.unwrap_err();

@@ -212,7 +212,7 @@ pub use group::{Group, LiveMembers, Member, Membership};
 pub use inspect::{LockState, RecipeState, inspect};
 pub use lock::Lock;
 pub use pid_node::{PidGuard, PidLoss, PidNode, PidPolicy, PidState};
-pub use queue::{Claim, ItemState, NewItem, Queue, QueueItem};
+pub use queue::{Claim, Delivery, ItemState, NewItem, Queue, QueueItem, SetAsideReason};
 pub use queue_lock::QueueLock;
 pub use rw_lock::{RwLock, WriteGuard};
 pub use semaphore::Semaphore;

@@ -335,7 +335,7 @@ async fn wait_for_grant(waiter: &Waiter, dir: &ZkPath) -> Result<Token> {
                     }
                     continue;
                 }
-                waiter.until_deleted(&next, &what).await?;
+                waiter.until_deleted(&next, std::future::ready(what)).await?;
             }
             Err(err) => waiter.pause_after(err).await?,
         }

@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
+use tracing::warn;
 
 use super::changes::Change;
 use super::options::ViewOptions;
 use super::watch::{WildcardView, watch};
 use crate::conn::Conn;
-use crate::model::{Failed, Node, Partial, Result, Stat, Updates, Versioned, ZkPath};
+use crate::model::{Error, Failed, Node, Partial, Result, Stat, Updates, Versioned, ZkPath};
 use crate::wildcard::IntoPattern;
 
 /// Follows all nodes that match `pattern` as values of the type `T`. Otherwise it is like [`watch`](watch()).
@@ -43,18 +44,28 @@ pub fn watch_json<T: DeserializeOwned>(
 /// The values that match a pattern, in memory. [`watch_json`] returns it, and has an example.
 ///
 /// Each write is decoded once, on the thread that first asks for its value.
+///
+/// If a node gets data that does not decode, for example from a newer release of your program, it keeps the last value that
+/// was decoded from it. The view logs a warning once, and [`values`](Self::values) has the reason among its failures. A node
+/// that is deleted and created again has no earlier value.
 #[must_use = "nodes are followed only while this exists"]
 pub struct JsonView<T> {
     nodes: WildcardView,
     decoded: Arc<Mutex<Decoded<T>>>,
 }
 
-/// The stat of a node, and what its data has decoded to.
-type Outcome<T> = (Stat, Result<Arc<Versioned<T>>>);
+/// What a node has decoded to.
+struct Outcome<T> {
+    stat: Stat,
+    /// Its last good value.
+    value: Option<Arc<Versioned<T>>>,
+    /// Why that is not its current value.
+    error: Option<Error>,
+}
 
 /// The node that was last decoded at each path.
 struct Decoded<T> {
-    values: HashMap<ZkPath, Outcome<T>>,
+    values: HashMap<ZkPath, Arc<Outcome<T>>>,
     /// How many were left when those of deleted nodes were last removed.
     kept: usize,
 }
@@ -71,23 +82,27 @@ impl<T: DeserializeOwned> JsonView<T> {
     /// Dropping the future changes nothing.
     pub async fn ready(&self) -> Result<Vec<Failed>> {
         let failed = self.nodes.ready().await?;
-        let nodes = Partial { found: self.nodes.nodes().found, failed };
-        Ok(nodes.try_map(|path, node| self.decode(path, node)).failed)
+        Ok(self.decode_all(Partial { found: self.nodes.nodes().found, failed }).failed)
     }
 
-    /// Returns the value at `path`, if the view has that node. No I/O.
+    /// Returns the last good value at `path`, if the view has that node. No I/O.
     ///
     /// # Errors
     ///
-    /// `BadData` if the node does not decode, and `BadPath`.
+    /// `BadData` if the node does not decode and has no earlier value, and `BadPath`.
     pub fn get(&self, path: impl AsRef<str>) -> Result<Option<Arc<Versioned<T>>>> {
         let path = ZkPath::new(path)?;
-        self.nodes.get(&path).map(|node| self.decode(&path, node)).transpose()
+        let Some(node) = self.nodes.get(&path) else { return Ok(None) };
+        match &*self.decode(&path, node) {
+            Outcome { value: None, error: Some(err), .. } => Err(err.clone()),
+            outcome => Ok(outcome.value.clone()),
+        }
     }
 
-    /// Like [`WildcardView::nodes`]. A node that does not decode is listed as failed, with `BadData`. No I/O.
+    /// Like [`WildcardView::nodes`]. A node that does not decode is listed as failed, with `BadData`. If it has a last good
+    /// value, it is also found. No I/O.
     pub fn values(&self) -> Partial<(ZkPath, Arc<Versioned<T>>)> {
-        self.nodes.nodes().try_map(|path, node| self.decode(path, node))
+        self.decode_all(self.nodes.nodes())
     }
 
     /// Returns the changes of the nodes; see [`WildcardView::changes`]. After one, [`get`](Self::get) has its value or
@@ -101,22 +116,41 @@ impl<T: DeserializeOwned> JsonView<T> {
         self.nodes.age()
     }
 
-    fn decode(&self, path: &ZkPath, node: Node) -> Result<Arc<Versioned<T>>> {
-        if let Some((known, value)) = self.decoded.lock().values.get(path)
-            && *known == node.stat
-        {
-            return value.clone();
+    fn decode_all(&self, nodes: Partial<(ZkPath, Node)>) -> Partial<(ZkPath, Arc<Versioned<T>>)> {
+        let mut values = Partial { found: Vec::new(), failed: nodes.failed };
+        for (path, node) in nodes.found {
+            let Outcome { value, error, .. } = &*self.decode(&path, node);
+            values.failed.extend(error.clone().map(|error| Failed { prefix: path.clone(), error }));
+            values.found.extend(value.clone().map(|value| (path, value)));
+        }
+        values
+    }
+
+    fn decode(&self, path: &ZkPath, node: Node) -> Arc<Outcome<T>> {
+        let stat = node.stat;
+        if let Some(known) = self.decoded.lock().values.get(path).filter(|it| it.stat == stat) {
+            return known.clone();
         }
         // This is the user's code, so it must not hold up other readers.
-        let stat = node.stat;
-        let value = Versioned::decode("watch", path, node).map(Arc::new);
+        let result = Versioned::decode("watch", path, node).map(Arc::new);
         let mut decoded = self.decoded.lock();
-        decoded.values.insert(path.clone(), (stat, value.clone()));
+        let earlier = decoded
+            .values
+            .get(path)
+            .filter(|it| (it.stat.czxid, it.stat.ctime) == (stat.czxid, stat.ctime));
+        let is_new_write = earlier.is_none_or(|it| it.stat.mzxid != stat.mzxid);
+        let value = result.clone().ok().or_else(|| earlier?.value.clone());
+        let outcome = Arc::new(Outcome { stat, value, error: result.err() });
+        decoded.values.insert(path.clone(), outcome.clone());
         if decoded.values.len() > 2 * decoded.kept {
             decoded.values.retain(|path, _| self.nodes.get(path).is_some());
             decoded.kept = decoded.values.len();
         }
-        value
+        drop(decoded);
+        if let Some(reason) = outcome.error.as_ref().filter(|_| is_new_write) {
+            warn!(target: "zkcells::view", %reason, "a node does not decode");
+        }
+        outcome
     }
 }
 

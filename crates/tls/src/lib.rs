@@ -15,7 +15,9 @@ use tokio_rustls::rustls::{AlertDescription, SupportedProtocolVersion, version};
 
 use self::key_store::read_trusted;
 pub use self::key_store::{Password, Unlock, read_identity};
-pub use self::verifier::{TrustStore, check_own_certificate, expiry_of, explain_certificate};
+pub use self::verifier::{
+    TrustStore, check_own_certificate, expiry_of, explain_certificate, subject_of,
+};
 
 /// The message about a peer without a common algorithm.
 pub const INCOMPATIBLE: &str = "it has no TLS version or cipher suite in common with this side, which needs TLS 1.3, \

@@ -410,6 +410,11 @@ pub fn expiry_of(chain: &[CertificateDer<'_>]) -> Option<u64> {
     Some(leaf.tbs_certificate().validity().not_after.to_unix_duration().as_secs())
 }
 
+/// Returns the subject of the first certificate of `chain`, as in RFC 4514. Servers take it for the `x509` identity.
+pub fn subject_of(chain: &[CertificateDer<'_>]) -> Option<String> {
+    Some(Certificate::from_der(chain.first()?).ok()?.tbs_certificate().subject().to_string())
+}
+
 fn check_critical_extensions(certificate: &Certificate) -> Verdict {
     let mut extensions = certificate.tbs_certificate().extensions().into_iter().flatten();
     if extensions.any(|it| it.critical && !CHECKED_EXTENSIONS.contains(&it.extn_id)) {

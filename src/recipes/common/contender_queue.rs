@@ -29,7 +29,7 @@ use super::json::Json;
 use super::judge::{Listing, OwnNode, Verdict, judge};
 use super::layout::Layout;
 use super::name_choice::NameChoice;
-use super::node_kind::shard_lock_refusal;
+use super::node_kind::{number_of, shard_lock_refusal};
 use super::node_names::{self, LockRole};
 use super::owner::Owner;
 use super::read_nodes::if_readable;
@@ -349,6 +349,8 @@ impl Place<'_> {
         let mut children = self.until_listed(listing).await?;
         self.remove_topo_directory_later(&children.stat);
         loop {
+            let contenders = children.names.iter().filter(|name| node_names::is_contender(name));
+            let first = contenders.min_by_key(|name| number_of(name)).cloned();
             children = match self.verdict(children).await? {
                 Verdict::Hold => {
                     self.refuse_rivals().await?;
@@ -358,7 +360,9 @@ impl Place<'_> {
                 Verdict::WaitFor { .. } if !self.waiter.limit.may_wait => {
                     return Err(self.queue.leave(self.waiter).await);
                 }
-                Verdict::WaitFor { nearest, ahead } => self.wait_for(&nearest, ahead).await?,
+                Verdict::WaitFor { nearest, ahead } => {
+                    self.wait_for(&nearest, ahead, first).await?
+                }
                 Verdict::WaitForUnknown(older) => self.wait_for_unknown(&older).await?,
                 Verdict::Refuse(why) => return Err(refuse(&mut self.waiter, why).await),
                 Verdict::Missing => return Err(self.missing().await),
@@ -431,14 +435,29 @@ impl Place<'_> {
     /// Waits until `nearest` may be gone, and returns the next listing.
     ///
     /// Each waiter watches only its neighbour, so a release does not wake the whole queue.
-    async fn wait_for(&mut self, nearest: &str, ahead: usize) -> Result<Children> {
+    async fn wait_for(
+        &mut self,
+        nearest: &str,
+        ahead: usize,
+        first: Option<String>,
+    ) -> Result<Children> {
         self.early_lease.discard();
         self.turn_reads = TurnReads::default();
         self.waiter.watch().await;
         let waiter = &self.waiter;
         let dir = &waiter.limit.path;
-        let what = format!("{ahead} ahead, the next of them {nearest}");
-        let woken = waiter.until_deleted(&dir.child(nearest), &what).await?;
+        // Only a timeout shows the holder, so other waits do not read it. The read shares the round trip of the watch.
+        let first = first.filter(|_| waiter.limit.deadline.is_some());
+        let holder = first.map(|name| waiter.conn.get(dir.child(&name)).start());
+        let what = async {
+            let holder =
+                OptionFuture::from(holder).await.and_then(|node| Owner::parse(&node.ok()?.data));
+            // Only the nearest contender is watched, so the first may have changed since.
+            let when = if ahead == 1 { "" } else { "last seen " };
+            let holder = holder.map(|owner| format!("; {when}held by {owner}")).unwrap_or_default();
+            format!("{ahead} ahead, the next of them {nearest}{holder}")
+        };
+        let woken = waiter.until_deleted(&dir.child(nearest), what).await?;
         // All requests are sent before any is awaited.
         let listing = waiter.conn.children(dir).start();
         let mut lease = None;

@@ -114,7 +114,11 @@ pub(super) async fn wait_for(waiter: &mut Waiter, older: &UnknownContender) -> R
             // Some servers accept a watch on a node that this client may not read, but send no event for it.
             Err(err) if err.kind() == ErrorKind::NoAuth => waiter.pause(LONG_PAUSE).await?,
             Err(err) if err.kind() != ErrorKind::NoNode => waiter.pause_after(err).await?,
-            _ if waiter.until_deleted(&older.path, &warning).await? == Woken::ByEvent => break,
+            _ if waiter.until_deleted(&older.path, std::future::ready(warning.clone())).await?
+                == Woken::ByEvent =>
+            {
+                break;
+            }
             _ => {}
         }
     }

@@ -106,22 +106,28 @@ impl Waiter {
         Waiter { lease, ..self }
     }
 
-    /// Waits until `next` is deleted or changed. `ahead` describes the wait in a `Timeout` error.
+    /// Waits until `next` is deleted or changed. `ahead` describes the wait in a `Timeout` error, and must need no
+    /// later reply than that of the watch.
     ///
     /// A lost watch delays the waiter by at most about one session timeout; then it reads again.
     ///
     /// # Errors
     ///
     /// This client's node is deleted, or the session has ended.
-    pub(crate) async fn until_deleted(&self, next: &ZkPath, ahead: &str) -> Result<Woken> {
+    pub(crate) async fn until_deleted(
+        &self,
+        next: &ZkPath,
+        ahead: impl Future<Output = String>,
+    ) -> Result<Woken> {
         let watched = self.conn.exists_watch(next).start();
         let deleted = async {
             let watched = watched.await;
+            let ahead = ahead.await;
             // Without a reason, a timeout would be reported as an outage.
             if watched.as_ref().is_err_and(|err| {
                 matches!(err.kind(), ErrorKind::NoAuth | ErrorKind::TooManyWatches)
             }) {
-                self.limit.set_wait_reason(ahead);
+                self.limit.set_wait_reason(&ahead);
             }
             if let (Some(stat), watch) = watched? {
                 // A persistent node blocks the queue forever, as it does for clients of other systems.

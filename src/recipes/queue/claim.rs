@@ -13,10 +13,10 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use tokio::sync::mpsc;
 
-use super::Queue;
 use super::backlog::Ticket;
 use super::layout::{Dirs, acl_for_move, earlier_attempts, first_name};
 use super::removal::{Removal, remove};
+use super::{Queue, SetAsideReason};
 use crate::conn::ConnExt;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::scoped::ScopedConn;
@@ -73,6 +73,7 @@ pub(super) struct ClaimContext {
     pub(super) conn: ScopedConn,
     pub(super) dirs: Dirs,
     pub(super) acl: Vec<Acl>,
+    max_attempts: Option<u32>,
 }
 
 /// A `Guard` whose node may have been deleted by a transaction without a reply.
@@ -152,6 +153,8 @@ impl Claim {
 
     /// Moves the item to the queue's directory `failed`, where no worker takes it until [`Queue::requeue`].
     ///
+    /// Its [reason](SetAsideReason) is `Attempts` if this was its last attempt, and otherwise `Rejected`.
+    ///
     /// # Errors
     ///
     /// The errors of [`ack`](Self::ack).
@@ -161,8 +164,23 @@ impl Claim {
     /// If the future is dropped, the item is either set aside or given back.
     #[doc(alias = "dead letter")]
     pub async fn set_aside(self) -> Result<()> {
-        let path = self.context.dirs.failed.child(&format!("{}-", self.name()));
-        self.move_to(path, Mode::PersistentSequential).await.map_err(|err| err.with_op("set_aside"))
+        let reason = if self.is_last_attempt() {
+            SetAsideReason::Attempts
+        } else {
+            SetAsideReason::Rejected
+        };
+        self.set_aside_for(reason).await.map(drop)
+    }
+
+    /// Sets the item aside, and returns its new path.
+    pub(super) async fn set_aside_for(self, reason: SetAsideReason) -> Result<ZkPath> {
+        let path = self.context.dirs.failed.child(&reason.name_for(self.name()));
+        self.move_to(path.clone()).await.map_err(|err| err.with_op("set_aside"))?;
+        Ok(path)
+    }
+
+    pub(super) fn is_last_attempt(&self) -> bool {
+        self.attempt().zip(self.context.max_attempts).is_some_and(|(attempt, max)| attempt >= max)
     }
 
     /// Gives the item back after a failed attempt. No worker takes it for `delay`, and other items are delivered
@@ -213,15 +231,15 @@ impl Claim {
         let path =
             self.context.dirs.postponed(item.name(), wall_clock().saturating_add(delay), attempts);
         let path = path.ok_or_else(|| refuse("the delay is too long"))?;
-        self.move_to(path, Mode::Persistent).await
+        self.move_to(path).await
     }
 
     /// Removes the item and creates `path` with its data, in one transaction.
-    async fn move_to(mut self, path: ZkPath, mode: Mode) -> Result<()> {
+    async fn move_to(mut self, path: ZkPath) -> Result<()> {
         let context = self.context.clone();
         let dir = path.parent().unwrap_or_else(ZkPath::root);
         let acl = acl_for_move(&self.conn, &self.ticket.item, &context.acl).await?;
-        let options = CreateOptions::from(mode).with_acl(acl.clone());
+        let options = CreateOptions::default().with_acl(acl.clone());
         let copy = vec![MultiOp::Create { path, data: self.data.clone(), options }];
         let mut moved = remove(std::slice::from_mut(&mut self), copy.clone()).await;
         // A lane for delayed items is created only when it is first needed.
@@ -295,8 +313,12 @@ pub(super) async fn claim(
     is_contended: bool,
     limit: &WaitLimit,
 ) -> Result<Vec<Claim>> {
-    let context =
-        ClaimContext { conn: queue.conn.clone(), dirs: dirs.clone(), acl: queue.acl.clone() };
+    let context = ClaimContext {
+        conn: queue.conn.clone(),
+        dirs: dirs.clone(),
+        acl: queue.acl.clone(),
+        max_attempts: queue.max_attempts,
+    };
     let conn = queue.conn.clone().with_session(&session);
     let (fail_early, mut early_failure) = mpsc::channel(1);
     let attempt = Attempt {

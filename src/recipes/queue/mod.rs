@@ -4,7 +4,7 @@
 //!   <path>/items/100/100_<id>-N                 an item of priority 100; persistent
 //!   <path>/items/100-delayed/100-<due>_<id>-N   a delayed item; <due> is in Unix milliseconds
 //!   <path>/claims/100_<id>-N                    its claim; ephemeral, with the worker's `Owner`
-//!   <path>/failed/100_<id>-N-M                  an item that was set aside
+//!   <path>/failed/100_<id>-N-<reason>.M         an item that was set aside
 //!   <path>/receipts/receipt-<id>                exists for a moment after each put
 //!
 //!   put ──▶ (delayed ──▶) ready ──take──▶ claimed ──ack──▶ removed
@@ -14,7 +14,7 @@
 //!
 //! An item stays in its node until it is removed, so it keeps its position when it is given back. Of two workers
 //! that claim one item, the one whose transaction creates the claim wins. `layout` has the nodes of other
-//! libraries, `backlog` chooses items, and `claim` and `removal` have the transactions.
+//! libraries, `backlog` chooses items, `claim` and `removal` have the transactions, and `run` is a worker's loop.
 //!
 //! Workers race for items. With a lock around the head of the queue, one frozen worker would stop all others for a
 //! session timeout.
@@ -27,6 +27,7 @@ mod layout;
 mod list;
 mod put;
 mod removal;
+mod run;
 #[cfg(test)]
 mod tests;
 
@@ -37,7 +38,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join, select_all};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::sync::{Mutex, OnceCell, watch};
 use tracing::warn;
 
@@ -46,10 +47,13 @@ pub use self::claim::Claim;
 use self::fenced::Fence;
 use self::idle::IdlePlace;
 use self::layout::{Dirs, acl_for_move};
-pub use self::list::{ItemState, QueueItem};
+pub use self::list::{ItemState, QueueItem, SetAsideReason};
 pub use self::put::NewItem;
+pub use self::run::Delivery;
 use super::common::Layout;
-use super::common::{Grant, Wait, WaitLimit, check_writable, session_for_writes, wait_for_session};
+use super::common::{
+    Grant, Wait, WaitLimit, check_writable, json, session_for_writes, wait_for_session,
+};
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{Acl, Error, ErrorKind, IntoPath, Moment, Multi, Result, Session, ZkPath};
@@ -58,6 +62,8 @@ use crate::runtime::backoff;
 
 /// The most items in one transaction.
 const MAX_BATCH: usize = 1000;
+/// How long an item waits that this worker cannot decode, but a newer release may.
+const UNDECODED_DELAY: Duration = Duration::from_secs(60);
 /// The pauses of a worker that is woken again and again, and finds that others have taken the items.
 const IDLE_PAUSES: [Duration; 3] = [Duration::ZERO, Duration::ZERO, Duration::from_millis(250)];
 /// The pause after `IDLE_PAUSES`. A wait of twice this length starts them again.
@@ -80,6 +86,8 @@ const MIN_TIME_IN_LINE: Duration = Duration::from_secs(10);
 /// claim.ack().await?;
 /// # Ok(()) }
 /// ```
+///
+/// **A worker should use [`run`](Self::run)**, which takes and acknowledges items in a loop, and handles failures and outages.
 ///
 /// # Promises
 ///
@@ -268,7 +276,7 @@ impl Queue {
     /// # Ok(()) }
     /// ```
     ///
-    /// JSON has `null` for NaN and infinity, so [`take_json`](Self::take_json) sets an item with such an `f64` aside.
+    /// JSON has `null` for NaN and infinity, so [`take_json`](Self::take_json) cannot decode an item with such an `f64`.
     ///
     /// # Errors
     ///
@@ -396,7 +404,12 @@ impl Queue {
         Wait::new("take", &self.path, async move |limit| this.take_some(max, &limit).await)
     }
 
-    /// Like [`take`](Self::take), and decodes the item as JSON. Items that are not a valid `T` are set aside.
+    /// Like [`take`](Self::take), and decodes the item as JSON. It logs and skips the items that do not decode:
+    ///
+    /// - An item that is not JSON at all is set aside.
+    /// - JSON that is not a valid `T` may come from a newer release of your program. So it uses an
+    ///   [attempt](Self::with_max_attempts), and any worker can take it again a minute later. In the layouts of other
+    ///   libraries, which have no delays, it is set aside.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -412,10 +425,15 @@ impl Queue {
         Wait::new("take", &self.path, async move |limit| {
             loop {
                 let claim = this.take_one(&limit).await?;
-                if let Some(value) = super::common::json::parse(claim.data()) {
-                    return Ok((value, claim));
-                }
-                this.set_aside(claim, "it is not JSON of the expected type").await?;
+                let err = match json::decode("take", claim.ticket.item.as_str(), claim.data()) {
+                    Ok(value) => return Ok((value, claim)),
+                    Err(err) => err,
+                };
+                let may_decode_elsewhere = json::parse::<IgnoredAny>(claim.data()).is_some()
+                    && claim.attempt().is_some()
+                    && !claim.is_last_attempt();
+                let reason = (!may_decode_elsewhere).then_some(SetAsideReason::Undecodable);
+                this.skip(claim, reason, err.detail().unwrap_or_default()).await?;
             }
         })
     }
@@ -502,18 +520,27 @@ impl Queue {
         Err(Error::new("queue", &dirs.root, ErrorKind::BadArguments).with_detail(why))
     }
 
-    /// Sets an item aside during a take. After a transient error the item is free again, and a later take retries.
-    async fn set_aside(&self, claim: Claim, reason: &str) -> Result<()> {
+    /// Sets an item aside for `reason` during a take, or without one delays it. `why` is for the log.
+    ///
+    /// After a transient error the item is free again, and a later take retries.
+    async fn skip(&self, claim: Claim, reason: Option<SetAsideReason>, why: &str) -> Result<()> {
         use ErrorKind::{NoAuth, NotEmpty, QuotaExceeded, TooLarge};
         let item = claim.ticket.item.clone();
-        let warning = match claim.set_aside().await {
+        let moved = match reason {
+            Some(reason) => {
+                claim.set_aside_for(reason).await.map(|new| format!("set aside as {new}"))
+            }
+            None => claim.retry_after(UNDECODED_DELAY).await.map(|()| "retried in a minute".into()),
+        };
+        let warning = match moved {
             Err(err) if err.is_transient() => return Ok(()),
             Err(err) if matches!(err.kind(), NoAuth | NotEmpty | QuotaExceeded | TooLarge) => {
                 self.shared.local.send_modify(|local| _ = local.stuck.insert(item.name().into()));
-                format!("{reason}, and is skipped because it cannot be set aside: {err}")
+                let action = if reason.is_some() { "set aside" } else { "delayed" };
+                format!("{why}, and is skipped because it cannot be {action}: {err}")
             }
             Err(err) => return Err(err),
-            Ok(()) => format!("{reason}, so it is set aside"),
+            Ok(outcome) => format!("{why}, so it is {outcome}"),
         };
         warn!(target: "zkcells::recipes", path = item.as_str(), warning, "a queue item is not delivered");
         Ok(())
@@ -673,9 +700,17 @@ impl Take<'_> {
         let mut usable = Vec::with_capacity(claims.len());
         for mut claim in claims {
             if !claim.decode() {
-                self.queue.set_aside(claim, "its data is not in Curator's format").await?;
+                self.queue
+                    .skip(
+                        claim,
+                        Some(SetAsideReason::Undecodable),
+                        "its data is not in Curator's format",
+                    )
+                    .await?;
             } else if self.queue.max_attempts.is_some_and(|max| claim.attempt() > Some(max)) {
-                self.queue.set_aside(claim, "it has used up its attempts").await?;
+                self.queue
+                    .skip(claim, Some(SetAsideReason::Attempts), "it has used up its attempts")
+                    .await?;
             } else {
                 usable.push(claim);
             }

@@ -187,7 +187,9 @@ async fn missing_permission_names_the_credentials() {
     let err = stranger.get(&root).await.unwrap_err();
     assert_eq!(
         err.to_string(),
-        format!("get {root}: permission denied: this session authenticated by digest only")
+        format!(
+            "get {root}: permission denied: this session authenticated only as digest:app; see zk whoami"
+        )
     );
     let path = zkcells::ZkPath::new(&root).unwrap();
     let many = stranger.read_many([zkcells::Read::Get(path)]).await.unwrap();

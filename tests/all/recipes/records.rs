@@ -71,11 +71,29 @@ async fn a_typed_view_decodes_each_write_once() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     for _ in 0..2 {
         let values = view.values();
-        assert!(values.found.iter().map(|(_, shard)| shard.value.0).eq([2, 3]));
+        assert!(values.found.iter().map(|(_, shard)| shard.value.0).eq([1, 2, 3]));
         assert!(values.failed.iter().map(|failed| failed.prefix.as_str()).eq(["/s/a"]));
     }
-    assert!(view.get("/s/a").is_err() && view.get("/s/none").is_ok_and(|it| it.is_none()));
+    assert_eq!(view.get("/s/a").unwrap().unwrap().value.0, 1);
+    assert!(view.get("/s/none").is_ok_and(|it| it.is_none()));
     assert_eq!(DECODED.load(Ordering::Relaxed), 3);
+    conn.delete("/s/a", Version::Any).await.unwrap();
+    conn.create("/s/a", "{", zkcells::Mode::Persistent).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(view.get("/s/a").is_err(), "another node has no last good value");
+}
+
+#[tokio::test]
+async fn an_unknown_variant_is_named_as_the_cause_without_its_data() {
+    #[derive(Debug, serde::Deserialize)]
+    enum Colour {
+        Red,
+    }
+    let conn = MemoryConn::new();
+    conn.create("/colour", r#""hunter2""#, zkcells::Mode::Persistent).await.unwrap();
+    let read = zkcells::wildcard::read_json::<Colour>(&conn, "/colour").await.unwrap();
+    let why = read.complete().unwrap_err().to_string();
+    assert!(why.ends_with("unknown variant, expected `Red`") && !why.contains("hunter2"), "{why}");
 }
 
 async fn info_of(conn: &MemoryConn, guard: &Guard) -> Option<String> {

@@ -11,7 +11,7 @@ use zkcells_data::decode::{self, Decoded};
 use zkcells_text::Mark;
 use zkcells_wire::quota::{Fields, LIMITS_NODE};
 
-use crate::fields::{FieldValues, compare, fields_of, list_items, whole_text};
+use crate::fields::{FieldName, FieldValues, compare, fields_of, list_items, whole_text};
 use crate::openness::is_private;
 use crate::rollout::{Edit, EditKind, Page, Plan, key_of};
 
@@ -82,6 +82,8 @@ pub struct Masking {
     cells: Cells,
     /// The keys of the nodes that get or lose a private ACL.
     private_nodes: HashSet<u64>,
+    /// The fields that the user has just typed. Other names in private data stay masked, because keys can be secrets, too.
+    pub named_fields: Vec<FieldName>,
 }
 
 impl Masking {
@@ -97,7 +99,7 @@ impl Masking {
                 }
             }
         }
-        Ok(Masking { secrets, cells: cells.clone(), private_nodes })
+        Ok(Masking { secrets, cells: cells.clone(), private_nodes, named_fields: Vec::new() })
     }
 
     /// Returns the rule for the data of `edit`.
@@ -111,6 +113,33 @@ impl Masking {
             // A blind set does not know its ACL, and the other edits show no data.
             _ => Secrets::AllMasked,
         }
+    }
+
+    /// Returns all lines that show what `edit` changes in its node.
+    pub fn details(&self, edit: &Edit) -> Vec<String> {
+        shown(&self.lines(edit, Length::Full), Length::Full)
+    }
+
+    fn lines(&self, edit: &Edit, length: Length) -> Vec<Line> {
+        let secrets = self.of(edit);
+        let mut all = Vec::new();
+        if let Edit::Set { before, data } = edit
+            && secrets == Secrets::AllMasked
+            && !self.named_fields.is_empty()
+            && let Some((old, new)) = fields_of(&before.data).zip(fields_of(data))
+        {
+            let mut changed = compare(&[("old".into(), old), ("new".into(), new)]);
+            changed.retain(|field| field.values.len() > 1);
+            let named = self
+                .named_fields
+                .iter()
+                .filter(|name| changed.iter().any(|it| name.contains(&it.name)));
+            all.extend(
+                named.map(|name| Line::plain(format!("{}: ***", escaped(&name.to_string())))),
+            );
+        }
+        all.extend(lines(edit, secrets, length));
+        all
     }
 
     fn of_new(&self, path: &ZkPath, acl: &[Acl]) -> Secrets {
@@ -271,7 +300,7 @@ impl Grouping<'_> {
                 let (descendants, mut lines) = match (edit, self.subtrees.get(&key_of(edit.path())))
                 {
                     (Edit::Delete(_), Some(count)) => (*count, vec![descendants_line(*count)]),
-                    _ => (edit.descendants(), lines(edit, self.masking.of(edit), self.length)),
+                    _ => (edit.descendants(), self.masking.lines(edit, self.length)),
                 };
                 if self.plan.reverts_unconfirmed(edit.path()) {
                     lines.insert(0, Line::plain(UNCONFIRMED.into()));

@@ -3,14 +3,17 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, date_time_ymd};
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair,
+    date_time_ymd,
+};
 use tokio::sync::OnceCell;
 use zkcells::{ErrorKind, SessionOptions, Tls, ZkConn};
 
 use crate::cells::fresh_root;
 use crate::servers::Ensemble;
 
-/// The password of the SASL user `alice`.
+/// The password of the SASL user `alice`. The user `alice2` has the same with a `2` at its end.
 pub const PASSWORD: &str = "wonderland";
 
 /// The passwords of two digest identities.
@@ -46,10 +49,23 @@ impl Authority {
 
     /// Writes `name.pem` and `name.key`: a certificate for `hosts` that expires in `year`.
     pub fn issue(&self, name: &str, hosts: &[&str], year: i32) {
-        let key = KeyPair::generate().unwrap();
         let hosts: Vec<String> = hosts.iter().map(ToString::to_string).collect();
         let mut params = CertificateParams::new(hosts).unwrap();
         params.not_after = date_time_ymd(year, 1, 1);
+        self.sign(name, &params);
+    }
+
+    /// Writes `name.pem` and `name.key`: a client certificate with the subject `CN=common_name,O=example`.
+    pub fn issue_for(&self, name: &str, common_name: &str) {
+        let mut params = CertificateParams::new([]).unwrap();
+        params.distinguished_name = DistinguishedName::new();
+        params.distinguished_name.push(DnType::OrganizationName, "example");
+        params.distinguished_name.push(DnType::CommonName, common_name);
+        self.sign(name, &params);
+    }
+
+    fn sign(&self, name: &str, params: &CertificateParams) {
+        let key = KeyPair::generate().unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         std::fs::write(self.file(&format!("{name}.pem")), certificate.pem()).unwrap();
         std::fs::write(self.file(&format!("{name}.key")), key.serialize_pem()).unwrap();
@@ -96,7 +112,9 @@ impl Secured {
         let store = read("server.key") + &read("server.pem");
         std::fs::write(authority.file("store.pem"), store).unwrap();
         let module = "org.apache.zookeeper.server.auth.DigestLoginModule";
-        let users = format!("Server {{ {module} required user_alice=\"{PASSWORD}\"; }};");
+        let users = format!(
+            "Server {{ {module} required user_alice=\"{PASSWORD}\" user_alice2=\"{PASSWORD}2\"; }};"
+        );
         std::fs::write(authority.file("jaas.conf"), users).unwrap();
 
         let address = super::servers::unused_address();

@@ -32,6 +32,9 @@ impl ClientIdentity {
     pub(super) fn authenticate(scheme: &str, secret: &str) -> Option<Self> {
         match scheme {
             "digest" => secret.contains(':').then(|| ClientIdentity::digest(secret)),
+            // There is no list of users, so any password is right.
+            "sasl" => Some(ClientIdentity { scheme: "sasl", id: secret.split_once(':')?.0.into() }),
+            "kerberos" => Some(ClientIdentity { scheme: "sasl", id: scheme.into() }),
             // Servers accept any secret here and use the address of the client.
             "ip" => Some(ClientIdentity::localhost()),
             _ => None,
@@ -53,7 +56,7 @@ impl ClientIdentity {
 
     /// Whether the scheme `auth` in an ACL includes this identity.
     fn is_authenticated(&self) -> bool {
-        matches!(self.scheme, "digest" | "sasl")
+        matches!(self.scheme, "digest" | "sasl" | "x509")
     }
 
     fn matches(&self, entry: &Acl) -> bool {
@@ -97,6 +100,8 @@ pub(super) fn fix_up(
     features: AclFeatures,
 ) -> Result<Arc<[Acl]>> {
     let invalid = |why: String| Error::from(ErrorKind::InvalidAcl).with_detail(why);
+    // Such a session stands for a client of servers that have these schemes.
+    let is_secured = who.iter().any(|identity| matches!(identity.scheme, "sasl" | "x509"));
     let mut fixed: Vec<Acl> = Vec::with_capacity(acl.len());
     let mut seen: Vec<&Acl> = Vec::with_capacity(acl.len());
     for entry in acl {
@@ -115,7 +120,10 @@ pub(super) fn fix_up(
                     return Err(invalid("the scheme auth needs an authenticated session".into()));
                 }
             }
-            "sasl" if !features.has_sasl => return Err(invalid("unknown scheme sasl".into())),
+            "x509" if is_secured => fixed.push(entry.clone()),
+            "sasl" if !features.has_sasl && !is_secured => {
+                return Err(invalid("unknown scheme sasl".into()));
+            }
             _ if is_well_formed(entry, features) => fixed.push(entry.clone()),
             "world" | "digest" | "ip" | "sasl" => {
                 return Err(invalid(format!("{}:{} is malformed", entry.scheme, entry.id)));

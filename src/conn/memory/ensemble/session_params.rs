@@ -3,6 +3,7 @@
 use super::access::ClientIdentity;
 use crate::cells::MAX_SESSION_TIMEOUT;
 use crate::conn::options::SessionOptions;
+use crate::conn::zk::dial::read_subject;
 
 /// The parameters of a new session, with validated credentials.
 #[derive(Clone, Debug)]
@@ -24,13 +25,23 @@ impl From<SessionOptions> for SessionParams {
             let scheme = &auth.scheme;
             match ClientIdentity::authenticate(scheme, auth.secret.expose()) {
                 Some(identity) if identities.contains(&identity) => {}
-                Some(identity) => identities.push(identity),
+                Some(identity) => {
+                    // A session has one SASL identity.
+                    identities.retain(|other| identity.scheme != "sasl" || other.scheme != "sasl");
+                    identities.push(identity);
+                }
                 None => {
-                    let why = "expected digest and user:password";
+                    let why = "expected kerberos, or digest or sasl with user:password";
                     let why = format!("cannot authenticate with scheme {scheme}; {why}");
                     auth_failure = Some(why);
                 }
             }
+        }
+        if let Some(tls) = options.tls.take()
+            && let Some(cert) = &tls.cert
+        {
+            let id = read_subject(cert, &tls).unwrap_or_else(|| format!("CN={}", cert.display()));
+            identities.push(ClientIdentity { scheme: "x509", id });
         }
         SessionParams { options, identities, auth_failure }
     }

@@ -93,7 +93,7 @@ use crate::model::{Acl, CellState, Reply, Request, WriteOrder};
 /// - TTL nodes are allowed, although servers need `extendedTypesEnabled`. They expire without a periodic check.
 /// - Expired nodes and sessions end at the next call or [`advance`](MemoryEnsemble::advance), unless time is paused.
 /// - Dropping the connection closes its session at once, unless the connection is lost.
-/// - A lost connection acts like silent servers, even after `refuse`, so wildcards wait for it until their deadline.
+/// - A lost connection acts like servers that refuse connections, so a wildcard over several cells gives up on it after 1 s.
 /// - A `multi` returns the [`Stat`](crate::Stat) of created nodes, as servers do since 3.8.2.
 /// - A version passes through -1 after 2^32 writes, although servers skip that number since 3.10.
 /// - Exceeding the soft limit of a quota logs no warning.
@@ -138,7 +138,16 @@ impl MemoryEnsemble {
 
     /// Like [`connect`](Self::connect), with options such as credentials and a session timeout.
     ///
-    /// If the ensemble does not know the scheme of the credentials, all calls fail with `AuthFailed`.
+    /// It accepts the credentials of a production cell, so that private ACLs can have unit tests:
+    ///
+    /// | credentials | identity |
+    /// |---|---|
+    /// | `digest` | as on a server |
+    /// | `sasl` | `sasl:USER`, whatever the password |
+    /// | `kerberos` | `sasl:kerberos`, without a ticket |
+    /// | a client certificate | `x509:SUBJECT`, without a check. If this build cannot read the file, `x509:CN=FILE` |
+    ///
+    /// With any other scheme, all calls fail with `AuthFailed`.
     pub fn connect_with(&self, options: SessionOptions) -> MemoryConn {
         self.connect_with_params(options.into())
     }

@@ -54,6 +54,7 @@ use rounds::{DialEffort, DialStep, Rounds};
 pub(super) use route::Route;
 use servers::{ProbeSummary, Servers};
 use tls::Encryption;
+pub(crate) use tls::read_subject;
 
 /// How long a dial waits for a response to its probes. Callers have their own, usually earlier, deadlines.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -89,6 +90,8 @@ pub(super) struct Dialled {
     /// nothing was committed, and the connection must not be used.
     pub(super) is_shortened: bool,
     pub(super) keeper: Option<Keeper>,
+    /// The names in the credentials that the connection has sent, such as `digest:app`.
+    pub(super) identities: Vec<String>,
 }
 
 /// Why no server accepted the session.
@@ -645,7 +648,10 @@ async fn open(
         transport.commit().await?;
     }
     let keeper = if is_shortened { None } else { Keeper::detect(&transport).await? };
-    Ok(Dialled { transport, server: server.clone(), sent, is_shortened, keeper })
+    let subject = server.encryption.as_ref().and_then(Encryption::own_subject);
+    let identities =
+        options.auth.iter().map(Auth::name).chain(subject.map(|it| format!("x509:{it}"))).collect();
+    Ok(Dialled { transport, server: server.clone(), sent, is_shortened, keeper, identities })
 }
 
 /// Does one handshake with `server`, through a tunnel if necessary, and sends nothing else.

@@ -1,10 +1,15 @@
 //! Replaces `tls` in builds without that feature.
 
 use std::io;
+use std::path::Path;
 
 use tokio::net::TcpStream;
 
 use crate::model::Tls;
+
+pub(crate) fn read_subject(_: &Path, _: &Tls) -> Option<String> {
+    None
+}
 
 /// Cannot be created in this build.
 #[derive(Clone)]
@@ -20,6 +25,10 @@ impl Encryption {
     }
 
     pub(super) fn own_expiry(&self) -> Option<u64> {
+        match *self {}
+    }
+
+    pub(super) fn own_subject(&self) -> Option<String> {
         match *self {}
     }
 

@@ -1,6 +1,7 @@
 //! TLS to the servers of an ensemble: loads certificates, does the handshake, and explains its failures.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use super::probed_server::ServerStream;
@@ -11,13 +12,13 @@ use tokio_rustls::rustls::client::WebPkiServerVerifier;
 use tokio_rustls::rustls::client::danger::ServerCertVerifier;
 use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
-use tokio_rustls::rustls::sign::SingleCertAndKey;
+use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{
     AlertDescription, CertificateError, ClientConfig, Error as TlsError, RootCertStore,
 };
 use zkcells_tls::{
     INCOMPATIBLE, NO_ALGORITHMS, Password, Unlock, algorithms, describe_alert, expiry_of,
-    explain_certificate, read_identity, read_trust_store,
+    explain_certificate, read_identity, read_trust_store, subject_of,
 };
 
 use crate::model::{Secret, StorePassword, Tls};
@@ -37,17 +38,21 @@ impl Password for StorePassword {
 pub(super) struct Encryption {
     connector: TlsConnector,
     settings: Arc<Tls>,
-    /// When the client certificate expires, in seconds since 1970.
-    own_expiry: Option<u64>,
+    /// The client certificate with its issuers, or nothing.
+    own_chain: Arc<[CertificateDer<'static>]>,
 }
 
 impl Encryption {
     /// Reads the certificates. The error is one line of text.
     pub(super) async fn load(settings: Tls) -> Result<Self, String> {
         let read = HELPERS.run(move || {
-            let (config, own_expiry) = client_config(&settings)?;
+            let (config, own_chain) = client_config(&settings)?;
             let settings = Arc::new(settings);
-            Ok(Encryption { connector: Arc::new(config).into(), settings, own_expiry })
+            Ok(Encryption {
+                connector: Arc::new(config).into(),
+                settings,
+                own_chain: own_chain.into(),
+            })
         });
         read.await?
     }
@@ -66,7 +71,12 @@ impl Encryption {
 
     /// Returns when the client certificate expires, in seconds since 1970.
     pub(super) fn own_expiry(&self) -> Option<u64> {
-        self.own_expiry
+        expiry_of(&self.own_chain)
+    }
+
+    /// Returns the subject of the client certificate.
+    pub(super) fn own_subject(&self) -> Option<String> {
+        subject_of(&self.own_chain)
     }
 
     /// Returns when the certificate of the server at the other end of `stream` expires.
@@ -124,6 +134,25 @@ impl Encryption {
     }
 }
 
+/// Reads the subject of the client certificate in `cert`. It blocks.
+pub(crate) fn read_subject(cert: &Path, settings: &Tls) -> Option<String> {
+    subject_of(&own_identity(cert, settings, &algorithms(&[], &[]).0).ok()?.cert)
+}
+
+fn own_identity(
+    cert: &Path,
+    settings: &Tls,
+    provider: &CryptoProvider,
+) -> Result<CertifiedKey, String> {
+    let password = settings.password.as_ref().map(|it| it as _);
+    read_identity(
+        cert,
+        settings.key.as_deref(),
+        Unlock { password, setting: "tls.password" },
+        provider,
+    )
+}
+
 fn without_port(host: &str) -> &str {
     let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
     name.trim_start_matches('[').trim_end_matches(']')
@@ -160,7 +189,7 @@ fn explain_with_system_roots(why: &CertificateError) -> String {
 }
 
 /// Also returns when the client certificate expires.
-fn client_config(settings: &Tls) -> Result<(ClientConfig, Option<u64>), String> {
+fn client_config(settings: &Tls) -> Result<(ClientConfig, Vec<CertificateDer<'static>>), String> {
     let (provider, versions) = algorithms(&settings.protocols, &settings.cipher_suites);
     let verifier: Arc<dyn ServerCertVerifier> = match &settings.ca {
         Some(file) => {
@@ -177,16 +206,13 @@ fn client_config(settings: &Tls) -> Result<(ClientConfig, Option<u64>), String> 
         .dangerous()
         .with_custom_certificate_verifier(verifier);
     match (&settings.cert, settings.key.as_deref()) {
-        (None, None) => Ok((builder.with_no_client_auth(), None)),
+        (None, None) => Ok((builder.with_no_client_auth(), Vec::new())),
         (None, Some(_)) => Err("tls.key is set without tls.cert".into()),
-        (Some(cert), key) => {
-            let setting = "tls.password";
-            let password = settings.password.as_ref().map(|it| it as _);
-            let unlock = Unlock { password, setting };
-            let identity = read_identity(cert, key, unlock, &provider)?;
-            let expiry = expiry_of(&identity.cert);
+        (Some(cert), _) => {
+            let identity = own_identity(cert, settings, &provider)?;
+            let chain = identity.cert.clone();
             let resolver = Arc::new(SingleCertAndKey::from(identity));
-            Ok((builder.with_client_cert_resolver(resolver), expiry))
+            Ok((builder.with_client_cert_resolver(resolver), chain))
         }
     }
 }

@@ -58,7 +58,8 @@ impl Driver {
 
     fn dialled(&mut self, dialled: Dialled) {
         self.dials.succeeded();
-        let Dialled { transport, server, sent, is_shortened, keeper } = dialled;
+        let Dialled { transport, server, sent, is_shortened, keeper, identities } = dialled;
+        self.identities = identities;
         let client = &transport.client;
         // This dial has stopped early, so that leases are shortened without delay. Its connection must not be used.
         if is_shortened {

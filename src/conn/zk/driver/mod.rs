@@ -95,6 +95,8 @@ pub(super) struct Driver {
     reads: Reads,
     /// Whether a server has rejected a merged request. It may also close the connection, so this outlasts `reads`.
     has_rejected_merging: bool,
+    /// The names in the credentials of the latest connection.
+    identities: Vec<String>,
     dials: Dials,
     closing: Closing,
     timer: Timer,
@@ -127,6 +129,7 @@ impl Driver {
             options: Arc::new(options),
             calls: Calls::default(),
             has_rejected_merging: false,
+            identities: Vec::new(),
             closing: Closing::default(),
             timer: Timer::default(),
             sessions: Sessions::default(),

@@ -224,12 +224,13 @@ impl Driver {
     }
 
     fn explain_denial(&self) -> String {
-        let schemes: Vec<&str> =
-            self.options.auth.iter().map(|auth| auth.scheme.as_str()).collect();
-        if schemes.is_empty() {
+        if self.identities.is_empty() {
             "this session has not authenticated; see \"auth\" of the cell".into()
         } else {
-            format!("this session authenticated by {} only", schemes.join(", "))
+            format!(
+                "this session authenticated only as {}; see zk whoami",
+                self.identities.join(" and ")
+            )
         }
     }
 

@@ -94,3 +94,42 @@ async fn a_second_undo_does_not_restore_a_consumed_node() {
         ]);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn queue_ls_takes_wildcards_and_says_why_an_item_was_set_aside() {
+    Fleet::start().await.ok(r#"zk queue put /zk/a/q x; zk queue put /zk/b/q y
+        zk queue work --max-attempts 1 --until-empty /zk/a/q -- sh -c 'echo $ZK_ITEM > item; exit 1' || test $? = 3
+        zk queue ls '/zk/*/q' > list; grep 'set-aside.*/zk/a/q/failed/.*-attempts' list; grep 'ready.*/zk/b/q' list
+        zk --json queue ls /zk/a/q | grep '"reason":"attempts"'
+        zk queue requeue /zk/a/q $(cat item); zk queue ls /zk/a/q | grep ready"#);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_second_undo_restores_what_the_first_has_not_finished() {
+    let last = "zk undo --list | awk '/^[0-9]/ && !n++ { print $1 }'";
+    let undo = "zk undo $(cat id) --yes";
+    Fleet::start().await.assert_all(&[
+        // The parent of a conflict is needed again.
+        (
+            &format!("zk rm -r /zk/b/app/dir; {last} > id; zk create -p /zk/b/app/dir/leaf new"),
+            0,
+            "",
+        ),
+        (undo, 3, ""),
+        (&format!("zk rm -r /zk/b/app/dir; {undo}; zk cat /zk/b/app/dir/leaf"), 0, ""),
+        // The first undo is undone.
+        (
+            &format!(
+                "zk rm /zk/b/app/config /zk/b/app/name; {last} > id; zk create /zk/b/app/name new"
+            ),
+            0,
+            "",
+        ),
+        (undo, 3, ""),
+        (
+            &format!("zk undo $({last}) --yes; zk rm /zk/b/app/name; {undo}"),
+            1,
+            "to review this plan",
+        ),
+    ]);
+}

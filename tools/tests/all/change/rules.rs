@@ -260,3 +260,15 @@ async fn an_empty_option_is_an_error_unless_it_is_data() {
     assert!(fleet.is_unchanged());
     fleet.ok("zk set /zk/a/app/dir/leaf ''; zk wait /zk/a/app/dir/leaf --value ''");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_masked_plan_shows_only_the_fields_that_were_typed() {
+    let fleet = Fleet::start().await;
+    fleet.ok(
+        r#"zk create --acl ip:127.0.0.1:cdrwa /zk/a/app/key '{"db": {"hunter2": 71}, "pool": 72}'"#,
+    );
+    let (_, plan, errors) =
+        fleet.sh(r#"zk patch -n /zk/a/app/key 'db:={"swordfish": 73}' pool=74"#);
+    assert!(plan.contains("db: ***") && plan.contains("pool: ***"), "{plan}{errors}");
+    assert!(!["hunter2", "swordfish", "7"].iter().any(|it| plan.contains(it)), "{plan}");
+}

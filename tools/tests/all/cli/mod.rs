@@ -9,6 +9,7 @@ mod lock;
 mod logs;
 mod mirror;
 mod recipes;
+mod rotation;
 mod search;
 mod security;
 mod test_server;

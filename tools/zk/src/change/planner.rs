@@ -15,6 +15,7 @@ use zkcells::internal::{Backoff, Namespace};
 use zkcells::tree::Entry;
 use zkcells::{Acl, CellName, Conn, ConnExt as _, Error, ErrorKind, Node, Stat, ZkPath};
 use zkcells_change::executor::{Consent, Proposal};
+use zkcells_change::fields::FieldName;
 use zkcells_change::journal::Change;
 use zkcells_change::new_acls::{NewAcls, read_parent_acls};
 use zkcells_change::rollout::{Edit, Plan, PlanAge, add_acls_to_sets, missing_ancestors};
@@ -106,6 +107,8 @@ pub(crate) struct ChangeKind {
     /// Whether a failure in a mirror's read-only copy says where to write instead. That would mislead if the change
     /// also reads nodes that it does not write.
     pub(crate) names_mirror_sources: bool,
+    /// The fields that the command line names.
+    pub(crate) named_fields: Vec<FieldName>,
 }
 
 impl ChangeKind {
@@ -585,6 +588,7 @@ impl<'a> Planner<'a> {
 
     async fn propose(&mut self, context: &Context, draft: Draft) -> Result<(Proposal, View), Stop> {
         let Draft { mut plan, mut cells, canary_paths, reads, mut view, read_nodes, .. } = draft;
+        view.named_fields.clone_from(&self.kind.named_fields);
         let mut schedule = self.args.schedule();
         let canaries = canaries::Candidates {
             conn: &*self.conn,

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use zkcells::{Error, ZkPath};
+use zkcells_change::fields::FieldName;
 use zkcells_change::journal::{Change, ChangeId, Schedule};
 use zkcells_change::plans::{self, Group, Length, Masking};
 use zkcells_change::rollout::{
@@ -60,6 +61,8 @@ pub(crate) struct View {
     pub(crate) is_for_quotas: bool,
     /// What an advised `zk undo` or `zk apply` needs to reach the same servers.
     pub(crate) server_option: String,
+    /// The fields that the command line names, which even a masked plan shows.
+    pub(crate) named_fields: Vec<FieldName>,
     /// How to apply the plan without a terminal, if adding `--yes` is not enough.
     pub(crate) yes_advice: Option<String>,
 }
@@ -187,7 +190,7 @@ fn print_each_edit(
             continue;
         }
         out.item(|| {
-            let mut lines = plans::details(&edit, masking.of(&edit));
+            let mut lines = masking.details(&edit);
             lines.extend(plan.reverts_unconfirmed(edit.path()).then(|| plans::UNCONFIRMED.into()));
             item(edit.path(), edit.name()).with("details", (!lines.is_empty()).then_some(lines))
         })?;

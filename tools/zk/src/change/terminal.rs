@@ -197,7 +197,8 @@ async fn confirm(
     let secrets = args.shown.secrets();
     // The ACLs of the source are unknown then, so all data counts as private.
     let secrets = if change.header.drops_acls { secrets.under(&[]) } else { secrets };
-    let masking = Masking::new(plan, &context.cells, secrets)?;
+    let mut masking = Masking::new(plan, &context.cells, secrets)?;
+    masking.named_fields.clone_from(&view.named_fields);
     report::print_plan(context, plan, view, asks && prompt::is_possible(), &masking)?;
     print_message(format!("plan: {}", report::summary(plan, view)));
     if asks {

@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use futures::stream::{self, StreamExt as _};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::time::sleep;
 use zkcells::recipes::{Claim, ItemState, Layout, NewItem, Queue, QueueItem};
@@ -19,7 +20,7 @@ use crate::child::supervisor::report_spawn_error;
 use crate::child::{guarded, signals};
 use crate::context::Context;
 use crate::exit::{NOT_EXECUTABLE, NOT_FOUND, Stop};
-use crate::input::args::{RunArgs, with_timeout};
+use crate::input::args::{PathArgs, RunArgs, with_timeout};
 use crate::input::endpoint::Endpoint;
 use crate::input::target;
 use crate::sys::command::{find_program, input_file};
@@ -31,6 +32,8 @@ use crate::term::output::{print_message, table_with_header};
 const MAX_BATCH_LINES: usize = 500;
 /// How much input is read at once. A transaction has no more than twice this, or a single line.
 const READ_BYTES: usize = 64 << 10;
+/// How many queues are listed at the same time.
+const MAX_CONCURRENT_LISTS: usize = 32;
 /// The pause after an error that servers may recover from.
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 /// The exit code with which a command signals that its item is not to blame: `EX_TEMPFAIL` of `sysexits.h`.
@@ -110,14 +113,20 @@ pub(crate) struct PutArgs {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Columns: state, priority, attempts so far, bytes, time, node. The states are ready,
-delayed, claimed and set-aside. The time is when a delayed item is due, and when any
-other item was stored. `zk cat` prints the data of a node, and `zk who` shows the
-workers that hold the claims.
+delayed, claimed and set-aside. The time is when a delayed item is due, when an item
+was set aside, or else when it was stored. `zk cat` prints the data of a node, and
+`zk who` shows the workers that hold the claims.
 
-Example:
-  zk queue ls /zk/nyc/jobs/resize")]
+The node of an item that is set aside has the reason in its name, as does --json:
+  attempts     it has used up its attempts; the workers' logs have the errors
+  undecodable  a worker could not decode its data
+  rejected     a worker has set it aside before its last attempt
+
+Examples:
+  zk queue ls /zk/nyc/jobs/resize
+  zk queue ls '/zk/*/jobs/*'")]
 pub(crate) struct LsArgs {
-    /// The queue, without wildcards
+    /// The queue; wildcards are allowed
     #[arg(value_name = "PATH")]
     path: String,
     #[command(flatten)]
@@ -411,8 +420,18 @@ impl PutArgs {
 // --- ls
 
 async fn ls(context: &mut Context, args: LsArgs) -> Result<(), Stop> {
-    let path = target::literal(&args.path)?;
-    let items = list(context, &args.layout.open(context.conn.clone(), &path)?, &path).await?;
+    let mut lists = Vec::new();
+    for target in target::resolve(context, &PathArgs { force: false, paths: vec![args.path] }).await
+    {
+        let conn = context.conn.clone();
+        let queue = args.layout.open(conn.clone(), &target.path)?;
+        lists.push(async move { (target.missing, list(&*conn, &queue, &target.path).await) });
+    }
+    let mut lists = stream::iter(lists).buffered(MAX_CONCURRENT_LISTS);
+    let mut items = Vec::new();
+    while let Some((missing, listed)) = lists.next().await {
+        items.extend(context.check(missing, listed).unwrap_or_default());
+    }
     for item in &items {
         context.out.item(|| json(item))?;
     }
@@ -422,9 +441,9 @@ async fn ls(context: &mut Context, args: LsArgs) -> Result<(), Stop> {
 }
 
 /// Lists the items of a queue, which must exist.
-async fn list(context: &Context, queue: &Queue, path: &ZkPath) -> Result<Vec<QueueItem>, Error> {
+async fn list(conn: &dyn Conn, queue: &Queue, path: &ZkPath) -> Result<Vec<QueueItem>, Error> {
     let items = queue.list().await?;
-    if items.is_empty() && context.conn.exists(path).await?.is_none() {
+    if items.is_empty() && conn.exists(path).await?.is_none() {
         return Err(Error::new("", path, ErrorKind::NoNode));
     }
     Ok(items)
@@ -449,6 +468,7 @@ fn json(item: &QueueItem) -> Item {
     Item::new(&item.path)
         .with("name", &item.name)
         .with("state", state)
+        .with("reason", item.reason.map(|reason| reason.to_string()))
         .with("due", due)
         .with("priority", item.priority)
         .with("attempts", item.attempts)
@@ -475,7 +495,7 @@ fn row(item: &QueueItem) -> Vec<String> {
 async fn requeue(context: &mut Context, args: RequeueArgs) -> Result<(), Stop> {
     let path = target::literal(&args.path)?;
     let queue = args.layout.open(args.new_acl.conn_below(context, &path).await?, &path)?;
-    let mut items = list(context, &queue, &path).await?;
+    let mut items = list(&*context.conn, &queue, &path).await?;
     items.retain(|item| item.state == ItemState::SetAside);
     if let Some(unknown) =
         args.items.iter().find(|name| !items.iter().any(|item| is_named(item, name)))

@@ -116,6 +116,8 @@ pub(super) async fn patch(context: &mut Context, mut args: PatchArgs) -> Result<
         |node: &Entry| fields::patch(&node.path, &node.data, &edits, missing).map(Bytes::from);
     let conn = context.conn.clone();
     let matches = targets::nodes_of(context, &*conn, &args.path, LastName::MayMatch).await?;
-    let planner = Planner::new(context, conn, &args.plan, ChangeKind::of(subject));
+    let named_fields = edits.iter().map(|edit| edit.name().clone()).collect();
+    let kind = ChangeKind { named_fields, ..ChangeKind::of(subject) };
+    let planner = Planner::new(context, conn, &args.plan, kind);
     data::update(context, planner, matches, JsonArgs::default(), &compute).await.map(drop)
 }
