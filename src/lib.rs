@@ -107,6 +107,7 @@ pub mod change {
     pub use crate::conn::change::{ChangeOptions, Changed};
 }
 pub mod conn;
+mod global;
 #[doc(hidden)]
 pub mod internal;
 pub mod mirror;
@@ -188,7 +189,6 @@ pub use bytes::Bytes;
 pub use cells::{Address, Cells, CellsBuilder};
 #[cfg(feature = "cache")]
 pub use conn::cached::{CacheOptions, CachedConn, CachedReply};
-pub use conn::global::GlobalConn;
 #[doc(hidden)] // A test hook.
 pub use conn::intercept::Intercept;
 pub use conn::meta::MetaConn;
@@ -198,6 +198,7 @@ pub use conn::options::SessionOptions;
 pub use conn::scoped::ScopedConn;
 pub use conn::zk::ZkConn;
 pub use conn::{Call, Conn, ConnExt, MemoryConn, MemoryEnsemble, Pending};
+pub use global::GlobalConn;
 pub use model::{
     Acl, Auth, BoxError, CellName, CellState, Children, CreateOptions, DEFAULT_TIMEOUT, Error,
     ErrorKind, Event, EventKind, Failed, Hosts, Identity, IntoDeadline, IntoPath, Lease, Loss,

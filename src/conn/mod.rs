@@ -69,7 +69,6 @@ mod call;
 pub(crate) mod change;
 pub(crate) mod engine;
 mod ext;
-pub(crate) mod global;
 pub(crate) mod intercept;
 pub(crate) mod memory;
 pub(crate) mod meta;

@@ -38,7 +38,7 @@ const LAYERS: &[&str] = &[
     "view",
     "recipes",
     "mirror",
-    "conn::global",
+    "global",
     "naming",
     "telemetry",
     "internal",

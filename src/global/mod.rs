@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use self::confirm::TreeCopy;
-use super::{Conn, Pending};
 use crate::cells::Cells;
+use crate::conn::{Conn, Pending};
 use crate::mirror::nodes::MirrorPaths;
 use crate::model::{
     Error, ErrorKind, IntoPath, MultiOp, MultiReply, Op, Reply, Request, Result, WriteOrder, ZkPath,
