@@ -21,9 +21,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::common::layouts::node_names;
 use super::common::{
-    Hint, Json, Owner, Wait, WaitLimit, directory, foreign_data, node_names, sync_for_writes,
-    watched_read,
+    Hint, Json, Owner, Wait, WaitLimit, directory, foreign_data, sync_for_writes, watched_read,
 };
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};

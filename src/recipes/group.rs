@@ -29,9 +29,9 @@ use tokio::sync::watch;
 
 use super::common::Layout;
 use super::common::directory::GROUP_MARKER;
-use super::common::node_kind::PARTY_SUFFIX;
+use super::common::layouts::node_kind::PARTY_SUFFIX;
 use super::pid_node::{PidGuard, PidNode};
-use super::semaphore_layout::Directory;
+use super::semaphore::layout::Directory;
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{

@@ -8,7 +8,7 @@ use super::common::{
 use super::cyclic_barrier::{PARTY_PREFIX, is_cyclic_state, read_cyclic_snapshot};
 use super::double_barrier::round::MemberData;
 use super::double_barrier::{READY, read_double_snapshot};
-use super::semaphore_state::SemaphoreState;
+use super::semaphore::state::SemaphoreState;
 use super::shard_lock::{ShardContender, shard_contenders};
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{ErrorKind, IntoPath, Result, ZkPath, if_exists};

@@ -188,9 +188,6 @@ mod queue;
 mod queue_lock;
 mod rw_lock;
 mod semaphore;
-mod semaphore_arrival;
-mod semaphore_layout;
-mod semaphore_state;
 mod shard_lock;
 mod typed_multi;
 mod typed_node;
@@ -216,7 +213,7 @@ pub use queue::{Claim, Delivery, ItemState, NewItem, Queue, QueueItem, SetAsideR
 pub use queue_lock::QueueLock;
 pub use rw_lock::{RwLock, WriteGuard};
 pub use semaphore::Semaphore;
-pub use semaphore_state::{PermitContender, SemaphoreState};
+pub use semaphore::state::{PermitContender, SemaphoreState};
 pub use shard_lock::{Shard, ShardContender, ShardGuard, ShardLock};
 pub use typed_node::{LiveValue, TypedNode};
 pub use wait_for::wait_for;

@@ -37,7 +37,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures::TryFutureExt as _;
 use parking_lot::Mutex;
 
-use super::common::node_names::is_contender;
+use super::common::layouts::node_names::is_contender;
 use super::common::sequence_reset::used_up;
 use super::common::{
     ContenderName, GrantRecord, Guard, Layout, LockMode, Token, Wait, WaitLimit, Waiter,

@@ -29,10 +29,10 @@
 
 use std::ops::Deref;
 
+use super::common::layouts::node_names;
 use super::common::{
     Contender, ContenderName, ContenderQueue, Guard, Json, Layout, LockMode, LockRole, NameChoice,
-    Owner, Released, Token, Wait, WaitLimit, Waiter, contenders, loss_error, node_names,
-    with_long_timeout,
+    Owner, Released, Token, Wait, WaitLimit, Waiter, contenders, loss_error, with_long_timeout,
 };
 use crate::conn::Conn;
 use crate::conn::engine::owned_node::OwnedNode;

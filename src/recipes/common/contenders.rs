@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 
-use super::layout::Layout;
-use super::node_names::{ContenderName, LockMode};
+use super::layouts::layout::Layout;
+use super::layouts::node_names::{ContenderName, LockMode};
+use super::layouts::unknown::unknown_contenders;
 use super::owner::Owner;
 use super::read_nodes::{NodeRead, read_nodes};
 use super::sequence_reset::is_ordered;
 use super::token::Token;
-use super::unknown::unknown_contenders;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Error, ErrorKind, IntoPath, Result, Stat, ZkPath, if_exists};
 

@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::json::Json;
-use super::node_names::ContenderName;
+use super::layouts::node_names::ContenderName;
 use super::waiter::Waiter;
 use crate::conn::ConnExt as _;
 use crate::model::{Children, Multi, Result, Version, ZkPath};

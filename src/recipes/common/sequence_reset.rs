@@ -8,7 +8,7 @@
 use tracing::warn;
 
 use super::blocking_call::WaitLimit;
-use super::node_names::{CURATOR_MUTEX, LEADER};
+use super::layouts::node_names::{CURATOR_MUTEX, LEADER};
 use super::read_nodes::read_nodes;
 use super::watched_read;
 use crate::conn::engine::unused_directory::expect_creations;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use super::node_names::LockMode;
+use super::layouts::node_names::LockMode;
 use crate::model::{Error, ErrorKind, Hosts, Result, Session};
 
 /// The fencing token of a grant: a later grant of the same lock has a greater token.

@@ -17,9 +17,9 @@ use crate::conn::scoped::ScopedConn;
 use crate::model::{
     CreateOptions, Error, ErrorKind, Mode, Multi, Node, Result, Session, Version, ZkPath, if_exists,
 };
+use crate::recipes::common::layouts::node_names;
 use crate::recipes::common::{
-    Hint, Json, Owner, WaitLimit, is_bound_to_ended_session, node_names, session_for_writes,
-    watched_read,
+    Hint, Json, Owner, WaitLimit, is_bound_to_ended_session, session_for_writes, watched_read,
 };
 use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 use crate::runtime::backoff::{self, Backoff};

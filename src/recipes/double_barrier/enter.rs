@@ -30,9 +30,10 @@ use crate::model::{
     Children, CreateOptions, DirectoryKind, Error, ErrorKind, EventKind, Lease, Mode, Moment,
     Multi, Node, Result, Session, Stat, Version, ZkPath,
 };
+use crate::recipes::common::layouts::node_names;
 use crate::recipes::common::{
     Hint, Json, LockMode, Owner, Token, WaitLimit, Waiter, directory, foreign_data, if_readable,
-    node_names, recheck_interval, session_for_writes, watched_read, with_long_timeout,
+    recheck_interval, session_for_writes, watched_read, with_long_timeout,
 };
 use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff;

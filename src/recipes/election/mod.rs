@@ -26,13 +26,13 @@ use serde::{Deserialize, Serialize};
 pub use run::Leadership;
 
 use self::observe::Observer;
+use super::common::layouts::node_names::{CANDIDATES, LEADER};
+use super::common::layouts::rivals::check_no_rivals;
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     Acl, CreateOptions, ErrorKind, IntoPath, Mode, Multi, Result, Updates, Version, ZkPath,
 };
-use crate::recipes::common::node_names::{CANDIDATES, LEADER};
-use crate::recipes::common::rivals::check_no_rivals;
 use crate::recipes::common::{
     Contender, ContenderQueue, Guard, Json, LONG_PAUSE, Layout, LeaderRead, LockRole, NameChoice,
     Owner, RETRY_PAUSE, Token, Wait, WaitLimit, contenders, explain_loss, foreign_data, loss_error,

@@ -6,8 +6,8 @@ use super::{Leader, LeaderRecord};
 use crate::conn::ConnExt as _;
 use crate::model::origin::Origin;
 use crate::model::{Error, ErrorKind, Result, Session, ZkPath, if_exists};
-use crate::recipes::common::node_names::CANDIDATES;
-use crate::recipes::common::rivals::check_no_rivals;
+use crate::recipes::common::layouts::node_names::CANDIDATES;
+use crate::recipes::common::layouts::rivals::check_no_rivals;
 use crate::recipes::common::{
     Contender, ContenderName, ContenderQueue, Hint, Json, LONG_PAUSE, Layout, LockMode,
     RETRY_PAUSE, Token, contenders, watched_read,

@@ -20,7 +20,7 @@ use crate::model::{
     CreateOptions, DEFAULT_TIMEOUT, Error, ErrorKind, Mode, Moment, Multi, MultiReply, Position,
     Result, Stat, Version, ZkPath, if_exists,
 };
-use crate::recipes::common::node_kind::SHARD_GENERATION;
+use crate::recipes::common::layouts::node_kind::SHARD_GENERATION;
 use crate::recipes::common::{
     Hint, Json, LockMode, Owner, Token, WaitLimit, Waiter, directory, random_id, wait_for_session,
     watched_read,

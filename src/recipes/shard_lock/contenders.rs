@@ -4,7 +4,7 @@ use super::generation::{Listing, Record, WORKER, node_of, read_workers};
 use super::shard::nth_range;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{ErrorKind, Result, Stat, ZkPath};
-use crate::recipes::common::node_kind::SHARD_GENERATION;
+use crate::recipes::common::layouts::node_kind::SHARD_GENERATION;
 use crate::recipes::common::{LockMode, Owner, Token};
 
 /// A worker that holds a range or waits for one.

@@ -17,7 +17,7 @@ use super::generation::{DECISION, Listing, WORKER, node_of, read_workers};
 use super::shard::Assignment;
 use crate::conn::ConnExt;
 use crate::model::{Cause, CreateOptions, ErrorKind, Mode, Multi, Result, Version};
-use crate::recipes::common::node_kind::is_random_id;
+use crate::recipes::common::layouts::node_kind::is_random_id;
 use crate::recipes::common::{Grant, Json, LONG_PAUSE, Owner, WaitLimit, watched_read};
 use crate::runtime::background::sleep;
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::conn::Conn;
 use crate::model::{Children, ErrorKind, Node, Read, ReadReply, Result, ZkPath};
 use crate::recipes::common::foreign_data;
-use crate::recipes::common::node_kind::is_random_id;
+use crate::recipes::common::layouts::node_kind::is_random_id;
 use crate::tree::read::read_batch;
 
 /// The prefixes of children of `SHARD_GENERATION`. Each is followed by the id of a worker.

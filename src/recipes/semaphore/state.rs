@@ -1,19 +1,21 @@
 //! Reads the limit, the holders and the waiters of a semaphore in any layout.
 //!
 //! In Curator's and Kazoo's layouts, the node of a permit is called a *lease*, and waiters queue for a separate mutex.
-//! The module `semaphore_layout` shows their nodes.
+//! The module `layout` shows their nodes.
 
+use super::layout::Directory;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{ErrorKind, Node, Read, ReadReply, Result, ZkPath, if_exists};
-use crate::recipes::common::node_names::{CURATOR_LEASES, PermitName, curator_lease_number};
-use crate::recipes::common::permits::LimitRecord;
-use crate::recipes::common::unknown::{UnknownContender, unknown_contenders};
+use crate::recipes::common::layouts::node_names::{
+    CURATOR_LEASES, PermitName, curator_lease_number,
+};
+use crate::recipes::common::layouts::permits::LimitRecord;
+use crate::recipes::common::layouts::unknown::{UnknownContender, unknown_contenders};
 use crate::recipes::common::{Contender, ContenderName, Layout, NodeKind, contenders};
 use crate::recipes::semaphore::PermitRecord;
-use crate::recipes::semaphore_layout::Directory;
 use crate::tree::read::read_batch;
 
-/// The limit, the holders and the waiters of a semaphore, as [`inspect`](super::inspect()) has found them.
+/// The limit, the holders and the waiters of a semaphore, as [`inspect`](crate::recipes::inspect()) has found them.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct SemaphoreState {
@@ -21,7 +23,7 @@ pub struct SemaphoreState {
     pub layout: Layout,
     /// The stored limit. Curator stores none, and Kazoo may not. A client may have [a lower one](Self::limit_for).
     pub limit: Option<u32>,
-    /// Whether `limit` overrides the limits of all clients, as after [`set_limit`](super::Semaphore::set_limit).
+    /// Whether `limit` overrides the limits of all clients, as after [`set_limit`](crate::recipes::Semaphore::set_limit).
     pub overrides: bool,
     /// In the order of arrival.
     pub contenders: Vec<PermitContender>,
@@ -45,7 +47,7 @@ pub struct PermitContender {
 
 impl SemaphoreState {
     /// Reads the state of the semaphore at `path`; `None` if there is no semaphore, or it cannot be read.
-    pub(super) async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Self>> {
+    pub(crate) async fn find(conn: &dyn Conn, path: &ZkPath) -> Result<Option<Self>> {
         match SemaphoreState::read(conn, path).await {
             // `UnknownCell` occurs if `path` is a cell: Kazoo's mutex is a sibling, and `/zk` has only cells.
             Err(err)
@@ -168,14 +170,14 @@ impl SemaphoreState {
     }
 
     /// Whether all contenders have the default name, for which locks wait.
-    pub(super) fn has_default_names(&self) -> bool {
+    pub(crate) fn has_default_names(&self) -> bool {
         self.contenders
             .iter()
             .all(|one| PermitName::parse(one.path.name()).is_some_and(|it| !it.is_bare))
     }
 
     /// Adds the contenders of a lock as waiters for all permits. Returns `false` instead if one of them is first.
-    pub(super) fn add_later_locks(&mut self, locks: &[Contender]) -> bool {
+    pub(crate) fn add_later_locks(&mut self, locks: &[Contender]) -> bool {
         let first = self.contenders.first().map_or(i64::MAX, |one| one.node.stat.czxid);
         if locks.iter().any(|lock| lock.stat.czxid < first) {
             return false;
@@ -189,7 +191,7 @@ impl SemaphoreState {
         true
     }
 
-    /// Returns [the limit](super::Semaphore#the-limit) that applies to a client that was created with the limit `own`.
+    /// Returns [the limit](crate::recipes::Semaphore#the-limit) that applies to a client that was created with the limit `own`.
     pub fn limit_for(&self, own: u32) -> u32 {
         let stored = self.limit.unwrap_or(own);
         if self.overrides { stored } else { stored.min(own) }

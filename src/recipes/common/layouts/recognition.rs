@@ -7,16 +7,16 @@ use super::layout::Layout;
 use super::node_kind::NodeKind;
 use super::node_names::{ContenderName, LockRole};
 use super::permits::find_semaphore;
-use super::record::GrantRecord;
 use super::rivals::find_candidate_below;
 use super::unknown::ephemeral_children;
-use super::waiter::Waiter;
 use crate::model::{Children, Result};
+use crate::recipes::common::record::GrantRecord;
+use crate::recipes::common::waiter::Waiter;
 
 /// Turns the `children` of the directory of a lock or an election into a listing that can be judged.
 ///
 /// Retries after transient errors.
-pub(super) async fn recognize(
+pub(crate) async fn recognize(
     waiter: &Waiter,
     own: OwnNode<'_>,
     children: Children,
@@ -57,7 +57,7 @@ pub(crate) async fn recognize_contenders(
 }
 
 /// Whether the child `name` counts only if it is ephemeral, for a contender with this `layout` and `role`.
-pub(super) fn needs_stat(name: &str, layout: Layout, role: LockRole) -> bool {
+pub(crate) fn needs_stat(name: &str, layout: Layout, role: LockRole) -> bool {
     match ContenderName::parse(name) {
         // A persistent node can hold a lock, but it has no process that could lead.
         Some(other) => {

@@ -7,15 +7,15 @@ use super::judge::advice;
 use super::layout::Layout;
 use super::node_kind::{NodeKind, shard_lock_refusal};
 use super::node_names::{CANDIDATES, ContenderName, LockRole, is_contender};
-use super::read_nodes::if_readable;
 use super::unknown::ephemeral_children;
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{Children, Error, ErrorKind, Result, ZkPath, if_exists};
+use crate::recipes::common::read_nodes::if_readable;
 
 /// Describes a contender directly below the path `top` of an election, and what to do about it.
 ///
 /// Costs one listing, unless that was `sent` already, and the stats of any numbered children.
-pub(super) async fn find_rival(
+pub(crate) async fn find_rival(
     conn: &dyn Conn,
     top: &ZkPath,
     sent: Option<Pending<Children>>,

@@ -3,7 +3,7 @@
 //! ```text
 //! <path>                                        persistent; the limit: {"permits":3} or {"permits":3,"override":true}
 //! <path>/!…!permits-2-<id>__lock__0000000007    one per contender, here for 2 permits: ephemeral sequential
-//! <path>/locks                                  persistent, without `CREATE`; see `semaphore_arrival`
+//! <path>/locks                                  persistent, without `CREATE`; see `arrival`
 //! ```
 //!
 //! A contender holds when its permits and all earlier ones fit in the limit. That sum can only fall, and the
@@ -13,21 +13,23 @@
 //! removes the mark when it acquires. So a waiter behind a marked node needs to watch only that node.
 //! A waiter that has died keeps its mark, so the waiter behind it also polls the stat of the directory.
 
+mod arrival;
+pub(super) mod layout;
+pub(super) mod state;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use super::common::node_names::PermitName;
-use super::common::permits::LimitRecord;
+use super::common::layouts::node_names::PermitName;
+use super::common::layouts::permits::LimitRecord;
 use super::common::watched_read::{self, Hint, any_due};
 use super::common::{
     ContenderQueue, Guard, Json, Layout, LockMode, LockRole, NodeKind, Owner, Token, Wait,
     WaitLimit, Waiter, check_writable, directory, retry_after_expiry,
 };
-use super::semaphore_arrival::{self, Arrival};
-use super::semaphore_layout::Directory;
 use crate::conn::change::retry_change;
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
@@ -36,6 +38,9 @@ use crate::model::{
     ZkPath, if_exists,
 };
 use crate::tree::ancestors::parent_options;
+use arrival;
+use arrival::Arrival;
+use layout::Directory;
 
 /// A semaphore at a path. The valid [`Guard`]s of it never have more permits than its limit.
 ///
@@ -329,8 +334,7 @@ impl Semaphore {
     /// Returns the path of the directory, and its contents if it exists. They omit the `locks` of the default layout.
     async fn read_directory(&self, op: &'static str) -> Result<(ZkPath, Option<Directory>)> {
         let dir = self.queue.dir.clone().map_err(|err| err.with_op(op))?;
-        let found =
-            if_exists(semaphore_arrival::read_without_own_locks(&self.queue.conn, &dir).await);
+        let found = if_exists(arrival::read_without_own_locks(&self.queue.conn, &dir).await);
         Ok((dir, found.map_err(|err| err.with_op(op))?))
     }
 
@@ -347,7 +351,7 @@ impl Semaphore {
             owner: None,
             is_marked: false,
         };
-        let admitted = match semaphore_arrival::check(&contender.waiter, self.limit, read).await {
+        let admitted = match arrival::check(&contender.waiter, self.limit, read).await {
             Ok(found) => {
                 self.warn_if_different(&wait.path, &found.node);
                 contender.until_admitted(found).await
@@ -478,7 +482,7 @@ impl PermitWaiter {
         };
         if position.departures == 0 {
             if self.owner.is_some() {
-                semaphore_arrival::check_after_wait(&self.waiter, &found.names).await?;
+                arrival::check_after_wait(&self.waiter, &found.names).await?;
             }
             return self.unmark(&found).await;
         }

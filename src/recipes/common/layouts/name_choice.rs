@@ -11,8 +11,8 @@ use tracing::warn;
 
 use super::layout::Layout;
 use super::node_names::{ContenderName, LockRole};
-use super::sequence_reset::is_ordered;
 use crate::model::ZkPath;
+use crate::recipes::common::sequence_reset::is_ordered;
 
 /// The names of one kind of lock in one library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

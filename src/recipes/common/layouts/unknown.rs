@@ -8,10 +8,10 @@ use tracing::warn;
 
 use super::node_kind::{NodeKind, number_of};
 use super::node_names::{ContenderName, LockRole, distance, stem};
-use super::retry::LONG_PAUSE;
-use super::waiter::{Waiter, Woken};
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{ErrorKind, Read, ReadReply, Result, Stat, ZkPath};
+use crate::recipes::common::retry::LONG_PAUSE;
+use crate::recipes::common::waiter::{Waiter, Woken};
 use crate::tree::read::read_batch;
 
 /// A child that counts as a contender because it is ephemeral.
@@ -53,7 +53,7 @@ pub(crate) async fn unknown_contenders(
 /// Returns those of the children `names` of `dir` that are ephemeral, or may not be read.
 ///
 /// A writer counts even if its node is gone, because a downgrade replaces that node with one that `names` lacks.
-pub(super) async fn ephemeral_children(
+pub(crate) async fn ephemeral_children(
     conn: &dyn Conn,
     dir: &ZkPath,
     names: &[String],
@@ -92,7 +92,7 @@ fn may_be_writer(name: &str) -> bool {
 /// # Errors
 ///
 /// `Timeout` if `waiter` may not wait. Its node is then deleted.
-pub(super) async fn wait_for(waiter: &mut Waiter, older: &UnknownContender) -> Result<()> {
+pub(crate) async fn wait_for(waiter: &mut Waiter, older: &UnknownContender) -> Result<()> {
     let why = match older.stat {
         Some(_) => "has an unknown name, and counts as a holder because it is older",
         None => {

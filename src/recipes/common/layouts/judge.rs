@@ -15,8 +15,8 @@ use super::node_names::{
     ContenderName, LockRole, PermitName, QueuePosition, distance, queue_position,
 };
 use super::unknown::UnknownContender;
-use super::waiter::Waiter;
 use crate::model::ZkPath;
+use crate::recipes::common::waiter::Waiter;
 
 /// The children of a queue's directory, with all that their names alone do not show.
 #[derive(Debug)]
@@ -111,7 +111,7 @@ fn older_unknown<'a>(own: OwnNode<'_>, listing: &'a Listing) -> Option<&'a Unkno
 }
 
 /// Says whose node `name` is, and how a client with this `role` can share the path with it.
-pub(super) fn advice(role: LockRole, name: &str) -> String {
+pub(crate) fn advice(role: LockRole, name: &str) -> String {
     if PermitName::parse(name).is_some() {
         return match role {
             LockRole::Permits => {
@@ -168,7 +168,7 @@ fn remedy(own: LockRole, layout: Layout, other: LockRole) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::recipes::common::node_names::stem;
+    use crate::recipes::common::layouts::node_names::stem;
 
     fn name(layout: Layout, role: LockRole, sequence: u32) -> String {
         format!("{}{sequence:010}", stem(layout, role, "a").unwrap())

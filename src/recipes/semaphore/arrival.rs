@@ -9,18 +9,18 @@
 //!
 //! Nothing is written while the contender has a reason to refuse.
 
-use super::common::judge::{OwnNode, refusal};
-use super::common::node_names::{CURATOR_LEASES, CURATOR_MUTEX, is_contender};
-use super::common::permits::LimitRecord;
-use super::common::recognition::recognize_contenders;
-use super::common::rivals::find_candidate_below;
-use super::common::{Json as _, Layout, LockRole, Waiter, if_readable};
-use super::semaphore_layout::Directory;
+use super::layout::Directory;
 use crate::conn::{Conn, ConnExt as _, Pending};
 use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, Multi, Perms, Position, Read, ReadReply, Result, Stat,
     Version, ZkPath, if_exists,
 };
+use crate::recipes::common::layouts::judge::{OwnNode, refusal};
+use crate::recipes::common::layouts::node_names::{CURATOR_LEASES, CURATOR_MUTEX, is_contender};
+use crate::recipes::common::layouts::permits::LimitRecord;
+use crate::recipes::common::layouts::recognition::recognize_contenders;
+use crate::recipes::common::layouts::rivals::find_candidate_below;
+use crate::recipes::common::{Json as _, Layout, LockRole, Waiter, if_readable};
 
 /// The data of a closed `locks`.
 const LOCKS_DATA: &str = "zkcells: this node has no CREATE permission, so that Curator's semaphore cannot hold permits here, too";

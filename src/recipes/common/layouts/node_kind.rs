@@ -5,11 +5,11 @@
 
 use std::fmt;
 
-use super::directory::GROUP_MARKER;
 use super::layout::Layout;
 use super::node_names::{
     CURATOR_LEASES, CURATOR_MUTEX, ContenderName, PermitName, curator_lease_number,
 };
+use crate::recipes::common::directory::GROUP_MARKER;
 
 /// Follows the id in the name of a member of Kazoo's `Party`.
 pub(crate) const PARTY_SUFFIX: &str = "__party__";
@@ -162,13 +162,13 @@ impl NodeKind {
 }
 
 /// Explains why a lock or an election must refuse a path with the children `names`, if a shard lock uses it.
-pub(super) fn shard_lock_refusal(names: &[String]) -> Option<String> {
+pub(crate) fn shard_lock_refusal(names: &[String]) -> Option<String> {
     let name = names.iter().find(|name| *name == SHARD_GENERATION)?;
     Some(KnownName::parse(name)?.refusal(NodeKind::Contender))
 }
 
 /// Returns the number in the last ten characters of `name`.
-pub(super) fn number_of(name: &str) -> Option<u64> {
+pub(crate) fn number_of(name: &str) -> Option<u64> {
     let digits = name.get(name.len().checked_sub(DIGITS)?..)?;
     digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok())?
 }

@@ -11,22 +11,24 @@
 
 use std::time::Duration;
 
-use super::common::NodeKind::{self, SemaphoreChild};
-use super::common::node_names::{CURATOR_LEASES, CURATOR_MUTEX, curator_lease_number, distance};
-use super::common::permits::LimitRecord;
-use super::common::unknown::unknown_contenders;
-use super::common::watched_read::{self, Hint, wait_for_change};
-use super::common::{
-    ContenderQueue, GrantRecord, Guard, Json, KnownName, Layout, LockMode, LockRole, NameChoice,
-    Token, WaitLimit, Waiter, check_writable, directory, explain_loss, foreign_data, loss_error,
-    random_id,
-};
-use super::semaphore::Semaphore;
+use super::Semaphore;
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{
     CreateOptions, Error, ErrorKind, Mode, Moment, Multi, Node, Read, ReadReply, Result, Version,
     ZkPath, if_exists,
+};
+use crate::recipes::common::NodeKind::{self, SemaphoreChild};
+use crate::recipes::common::layouts::node_names::{
+    CURATOR_LEASES, CURATOR_MUTEX, curator_lease_number, distance,
+};
+use crate::recipes::common::layouts::permits::LimitRecord;
+use crate::recipes::common::layouts::unknown::unknown_contenders;
+use crate::recipes::common::watched_read::{self, Hint, wait_for_change};
+use crate::recipes::common::{
+    ContenderQueue, GrantRecord, Guard, Json, KnownName, Layout, LockMode, LockRole, NameChoice,
+    Token, WaitLimit, Waiter, check_writable, directory, explain_loss, foreign_data, loss_error,
+    random_id,
 };
 use crate::runtime::backoff;
 
@@ -48,12 +50,12 @@ impl Layout {
     }
 
     /// The layout in whose format `data` stores a limit.
-    pub(super) fn of_limit(data: &[u8]) -> Option<Self> {
+    pub(crate) fn of_limit(data: &[u8]) -> Option<Self> {
         LAYOUTS.into_iter().find(|layout| layout.stored_limit(data).is_some())
     }
 
     /// Explains why this layout cannot be used in the directory `found`.
-    pub(super) fn conflict(self, found: &Directory) -> Option<String> {
+    pub(crate) fn conflict(self, found: &Directory) -> Option<String> {
         // The child `locks` of the default layout would be taken for Curator's.
         let is_native = self != Layout::Native && LimitRecord::parse(&found.node.data).is_some();
         let Some(child) = SemaphoreChild.find_conflict(self, &found.names).filter(|_| !is_native)
@@ -72,7 +74,7 @@ impl Layout {
     }
 
     /// Explains why this layout cannot be used in a directory with this `data`.
-    pub(super) fn data_conflict(self, data: &[u8]) -> Option<String> {
+    pub(crate) fn data_conflict(self, data: &[u8]) -> Option<String> {
         match Self::of_limit(data) {
             Some(Self::Kazoo) if self == Self::Native => Some(String::from(
                 "its data is a number, as in the kazoo layout; set it to {\"permits\":N}, or join Kazoo's \
@@ -98,7 +100,7 @@ impl Layout {
     }
 
     /// The message for a client that finds this layout instead of its own.
-    pub(super) fn refusal(self) -> String {
+    pub(crate) fn refusal(self) -> String {
         let which = if self == Layout::Native { "the default" } else { "that" };
         format!("it has the {self} layout of a semaphore; choose {which} layout, or another path")
     }
@@ -119,12 +121,12 @@ impl Directory {
         replies.and_then(move |replies| Directory::from_replies(&dir, replies.into_iter()))
     }
 
-    pub(super) fn reads(dir: &ZkPath) -> [Read; 2] {
+    pub(crate) fn reads(dir: &ZkPath) -> [Read; 2] {
         [Read::Children(dir.clone()), Read::Get(dir.clone())]
     }
 
     /// Parses the `replies` to [`reads`](Self::reads).
-    pub(super) fn from_replies(
+    pub(crate) fn from_replies(
         dir: &ZkPath,
         mut replies: impl Iterator<Item = Result<ReadReply>>,
     ) -> Result<Self> {
@@ -137,7 +139,7 @@ impl Directory {
     }
 
     /// Reads `dir`, and watches its children and its data.
-    pub(super) async fn watch(conn: &dyn Conn, dir: &ZkPath) -> Result<(Self, Vec<Hint>)> {
+    pub(crate) async fn watch(conn: &dyn Conn, dir: &ZkPath) -> Result<(Self, Vec<Hint>)> {
         let children = watched_read::children(conn, dir.clone());
         let data = watched_read::get(conn, dir.clone());
         let (children, on_children) = children.await?;
@@ -189,7 +191,7 @@ async fn refuse_idle_kazoo(conn: &dyn Conn, wait: &WaitLimit) -> Result<()> {
 
 impl Semaphore {
     /// Acquires one permit as Curator does.
-    pub(super) async fn acquire_as_curator(&self, wait: &WaitLimit) -> Result<Guard> {
+    pub(crate) async fn acquire_as_curator(&self, wait: &WaitLimit) -> Result<Guard> {
         let layout = Layout::Curator;
         let found = self.checked_directory(&self.queue.conn, wait, layout).await?;
         if found.is_some_and(|found| found.names.is_empty()) {
@@ -255,7 +257,7 @@ impl Semaphore {
     }
 
     /// Acquires one permit as Kazoo does.
-    pub(super) async fn acquire_as_kazoo(&self, wait: &WaitLimit) -> Result<Guard> {
+    pub(crate) async fn acquire_as_kazoo(&self, wait: &WaitLimit) -> Result<Guard> {
         self.kazoo_directory(&self.queue.conn, wait).await?;
         let mutex = self.acquire_mutex(wait, Layout::Kazoo).await?;
         let conn = mutex.conn.clone();

@@ -3,16 +3,16 @@
 use futures::future::try_join3;
 use serde::{Deserialize, Serialize};
 
-use super::json::Json;
 use super::layout::Layout;
 use super::node_kind::NodeKind::SemaphoreChild;
 use super::node_names::{
     CURATOR_LEASES, CURATOR_MUTEX, ContenderName, PermitName, curator_lease_number, distance,
 };
-use super::read_nodes::if_readable;
-use super::waiter::Waiter;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Children, Node, Position, Result, ZkPath};
+use crate::recipes::common::json::Json;
+use crate::recipes::common::read_nodes::if_readable;
+use crate::recipes::common::waiter::Waiter;
 
 /// A `LimitRecord` has at most this size, even with spaces.
 const MAX_RECORD_BYTES: i32 = 40;
@@ -61,7 +61,7 @@ impl Layout {
 /// It confirms the hints in `listing`: a few bytes of data, or a name that may be a semaphore's. That costs one round
 /// trip if there is a hint. A later contender of a native semaphore does not count: it sees the node of `waiter`, and
 /// leaves.
-pub(super) async fn find_semaphore(waiter: &Waiter, listing: &Children) -> Result<Option<Layout>> {
+pub(crate) async fn find_semaphore(waiter: &Waiter, listing: &Children) -> Result<Option<Layout>> {
     let Some(own) = ContenderName::of_contender(waiter.path.name()) else { return Ok(None) };
     let mut permits = listing.names.iter().filter_map(|name| PermitName::parse(name));
     if permits.any(|other| distance(other.sequence, own.sequence) > 0) {
