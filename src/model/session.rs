@@ -2,6 +2,7 @@
 //!
 //! `Session` is the handle for callers. The connection updates it through a `SessionSender`.
 
+use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,11 +14,9 @@ use tokio::sync::watch;
 use tokio::task::unconstrained;
 
 use super::commits::Commits;
-use super::guarded_nodes::GuardedNodes;
 use super::moment::Moment;
 use super::node::Stat;
 use super::panics::contain_wakeups;
-use super::stat_checks::StatChecks;
 use super::updates::Updates;
 
 /// The state of a session.
@@ -73,8 +72,7 @@ struct SessionData {
     commits: Arc<Mutex<Commits>>,
     contact: Arc<Mutex<Contact>>,
     ask_version: Arc<Mutex<Option<AskVersion>>>,
-    guarded_nodes: GuardedNodes,
-    stat_checks: StatChecks,
+    extensions: Arc<Mutex<Vec<Box<dyn Any + Send>>>>,
     is_keeper: Arc<AtomicBool>,
     is_read_only: Arc<AtomicBool>,
     /// Becomes `true` when the connection of one cell is closed, while others still use the
@@ -112,8 +110,7 @@ impl Session {
             commits: Arc::new(Mutex::new(Commits::new(timeout, since))),
             contact: Arc::default(),
             ask_version: Arc::default(),
-            guarded_nodes: GuardedNodes::default(),
-            stat_checks: StatChecks::default(),
+            extensions: Arc::default(),
             is_keeper: Arc::default(),
             is_read_only: Arc::default(),
             cell_ended: None,
@@ -189,13 +186,14 @@ impl Session {
         unconstrained(ask()).await
     }
 
-    /// The PID nodes of this session.
-    pub(crate) fn guarded_nodes(&self) -> &GuardedNodes {
-        &self.0.guarded_nodes
-    }
-
-    pub(crate) fn stat_checks(&self) -> &StatChecks {
-        &self.0.stat_checks
+    /// Returns the handle of type `T` that the recipes or views of this session share. The first call creates it.
+    pub(crate) fn extension<T: Any + Clone + Default + Send>(&self) -> T {
+        let mut extensions = self.0.extensions.lock();
+        extensions.iter().find_map(|it| it.downcast_ref().cloned()).unwrap_or_else(|| {
+            let new = T::default();
+            extensions.push(Box::new(new.clone()));
+            new
+        })
     }
 
     /// Whether the servers are ClickHouse Keeper.

@@ -10,8 +10,9 @@ use parking_lot::RwLock;
 
 use super::filter::NodeFilter;
 use super::nodes::{NodeStore, Snapshot};
+use super::stat_checks::{Checked, StatChecks};
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{Checked, ErrorKind, Moment, Session, SessionState, Stat, ZkPath};
+use crate::model::{ErrorKind, Moment, Session, SessionState, Stat, ZkPath};
 use crate::runtime::background::sleep;
 use crate::runtime::backoff;
 
@@ -71,7 +72,8 @@ impl Checks<'_> {
 
     async fn wait_for_turn(&self, checked: Checked) {
         let next = || Moment::after(backoff::about(INTERVAL));
-        let mut turn = self.session.stat_checks().next_turn(checked).await;
+        let checks: StatChecks = self.session.extension();
+        let mut turn = checks.next_turn(checked).await;
         sleep(turn.due.get_or_insert_with(next).remaining()).await;
         *turn.due = Some(next());
     }

@@ -74,12 +74,13 @@ mod changes;
 mod checks;
 mod filter;
 mod json_view;
-mod mirror;
 mod nodes;
 mod options;
 mod read;
+mod stat_checks;
 pub(crate) mod task;
 mod tree_view;
+mod updater;
 mod watch;
 
 pub use changes::{Change, State};

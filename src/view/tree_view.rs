@@ -12,10 +12,10 @@ use tokio::sync::broadcast;
 use tokio::task::unconstrained;
 
 use super::changes::{Change, State};
-use super::mirror::SharedView;
 use super::nodes::Snapshot;
 use super::options::ViewOptions;
 use super::task::ViewTask;
+use super::updater::SharedView;
 use crate::conn::Conn;
 use crate::model::budget::budgeted;
 use crate::model::{Failed, IntoPath, Node, Result, Updates, ZkPath};
@@ -265,7 +265,7 @@ mod tests {
     use crate::conn::{ConnExt as _, MemoryConn, MemoryEnsemble, Pending};
     use crate::model::{Acl, ErrorKind, Mode, Op, Perms, Version};
     use crate::tree;
-    use crate::view::mirror::MAX_QUEUED_BATCHES;
+    use crate::view::updater::MAX_QUEUED_BATCHES;
     use crate::wildcard::Pattern;
 
     async fn make(conn: &MemoryConn, paths: &[&str]) {

@@ -21,6 +21,7 @@
 //!
 //! Based on Vitess's `CreatePidNode`.
 
+mod guarded_nodes;
 mod task;
 
 use std::convert::Infallible;

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{info, warn};
 
+use super::guarded_nodes::GuardedNodes;
 use super::{OP, PidLoss, PidNode, PidPolicy, SeenNode, TaskState};
 use crate::conn::ConnExt;
 use crate::conn::engine::owned_node::{OwnedNode, Removed};
@@ -212,7 +213,9 @@ impl PidTask {
         }
         // The node of a dropped guard is no conflict, whatever the policy.
         let is_being_deleted = session.owns(&node.stat)
-            && session.guarded_nodes().is_being_deleted(self.path.name(), node.stat.czxid);
+            && session
+                .extension::<GuardedNodes>()
+                .is_being_deleted(self.path.name(), node.stat.czxid);
         // Its deletion may also have ended since the read.
         if session.owns(&node.stat) && !is_being_deleted {
             let found = conn.exists(&self.path).await?;
@@ -399,7 +402,8 @@ impl PidTask {
         if let Ok(contents) = std::str::from_utf8(&contents) {
             options = options.with_id(contents);
         }
-        let guarded = session.guarded_nodes().add_create(path.name(), self.guard.clone());
+        let guarded =
+            session.extension::<GuardedNodes>().add_create(path.name(), self.guard.clone());
         let long_conn = with_long_timeout(conn, session).with_cleanup(guarded);
         let created = match other {
             None => OwnedNode::create(&long_conn, session, path, contents, &options),
@@ -436,7 +440,8 @@ impl PidTask {
         self.is_create_unconfirmed = false;
         let seen_on = waiter.session.connection();
         waiter.own_node.mark_name_shared();
-        let guarded = waiter.session.guarded_nodes().add(waiter.stat.czxid, self.guard.clone());
+        let guarded =
+            waiter.session.extension::<GuardedNodes>().add(waiter.stat.czxid, self.guard.clone());
         waiter.own_node.set_cleanup(guarded);
         let lease = waiter.lease_from(LeaseFrom::Nothing).await?;
         waiter.own_node.set_lease(&lease);

@@ -2,8 +2,6 @@
 //!
 //! The task holds a recursive watch, reads changed nodes again, and broadcasts the differences. After a gap in
 //! the watch, it reads the whole subtree again.
-//!
-//! This module is not related to the top-level module `mirror`, which copies a subtree to other nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::{Mutex, MutexGuard};
 
-use super::moment::Moment;
+use crate::model::Moment;
 
 /// What a view checks in its turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
