@@ -88,7 +88,7 @@ enum DataComparison {
 }
 
 /// What a plan is made from, apart from the changed nodes.
-pub(super) struct Planner<'a> {
+pub(super) struct RoundPlanner<'a> {
     pub(super) trees: &'a Trees,
     pub(super) claim: &'a Claim,
     pub(super) inbox: &'a Inbox,
@@ -109,7 +109,7 @@ fn has_deleted_ancestor(nodes: &BTreeMap<ZkPath, Value>, path: &ZkPath) -> bool 
     ancestors.any(|value| value.is_ok() && existing(value).is_none())
 }
 
-impl Planner<'_> {
+impl RoundPlanner<'_> {
     /// Plans the writes that give the copy the `nodes` of the source.
     pub(super) async fn plan(&self, nodes: &BTreeMap<ZkPath, Value>) -> Result<Plan> {
         let mut plan = Plan::default();

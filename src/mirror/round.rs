@@ -20,7 +20,7 @@ use tracing::{Level, warn};
 use super::claim::{Claim, Trees};
 use super::inbox::{Inbox, WaitRequest, Work, with_ancestors};
 use super::nodes::Record;
-use super::plan::{Plan, Planner};
+use super::plan::{Plan, RoundPlanner};
 use super::writer::Writer;
 use super::{requests, revoke};
 use crate::conn::ConnExt as _;
@@ -224,7 +224,7 @@ impl<'a> Rounds<'a> {
         self.apply_selection(&mut nodes, &work.paths);
 
         let position = self.writer.record.position;
-        let planner = Planner { trees, claim, inbox, position, missing: &work.missing };
+        let planner = RoundPlanner { trees, claim, inbox, position, missing: &work.missing };
         let mut plan = planner.plan(&nodes).await?;
         self.mark_dirty(&plan.postponed);
         let has_dirty_paths = !self.tracker.dirty_paths().is_empty();

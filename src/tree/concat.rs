@@ -9,16 +9,16 @@ use futures::stream::{self, BoxStream, Fuse, Stream, StreamExt as _};
 const MAX_READ_AHEAD_BYTES: usize = 1 << 20;
 
 /// A stream, with the items that it has yielded before its turn.
-pub(super) struct ReadAhead<S: Stream> {
+pub(super) struct Prefetched<S: Stream> {
     stream: Fuse<S>,
     buffer: VecDeque<S::Item>,
     bytes: usize,
     heap_size: fn(&S::Item) -> usize,
 }
 
-impl<S: Stream + Unpin> ReadAhead<S> {
+impl<S: Stream + Unpin> Prefetched<S> {
     pub(super) fn new(stream: S, heap_size: fn(&S::Item) -> usize) -> Self {
-        ReadAhead { stream: stream.fuse(), buffer: VecDeque::new(), bytes: 0, heap_size }
+        Prefetched { stream: stream.fuse(), buffer: VecDeque::new(), bytes: 0, heap_size }
     }
 
     /// Takes items until the stream waits, or `max_bytes` are buffered.
@@ -61,14 +61,14 @@ where
     S::Item: Send + 'a,
 {
     let mut waiting = Iterator::fuse(streams);
-    let mut started: VecDeque<ReadAhead<S>> = VecDeque::new();
+    let mut started: VecDeque<Prefetched<S>> = VecDeque::new();
     let mut index = 0;
     let items = stream::poll_fn(move |cx| {
         loop {
             while started.len() < concurrency
                 && let Some(stream) = waiting.next()
             {
-                started.push_back(ReadAhead::new(stream, heap_size));
+                started.push_back(Prefetched::new(stream, heap_size));
             }
             let Some(current) = started.front_mut() else { return Poll::Ready(None) };
             match current.poll_next(cx) {

@@ -13,7 +13,7 @@ use std::task::{Context, Poll};
 use futures::future::{self, join};
 use futures::stream::{self, BoxStream, Stream, StreamExt as _, TryStreamExt as _};
 
-use super::concat::ReadAhead;
+use super::concat::Prefetched;
 use super::keeper::{Counters, check_counters};
 use super::owning::owning;
 use super::scan::{Entry, EntryStream, ScanOptions, heap_size, scan_all};
@@ -373,7 +373,7 @@ impl Merge<'_> {
 
 /// One input stream of a `Merge`, with one node of lookahead.
 struct MergeSide<'a> {
-    entries: ReadAhead<EntryStream<'a>>,
+    entries: Prefetched<EntryStream<'a>>,
     /// Maps this side's paths to the target's paths; `None` for the target itself.
     to_target: Option<Rebase>,
     /// The next node, and its path in the target.
@@ -382,7 +382,7 @@ struct MergeSide<'a> {
 
 impl<'a> MergeSide<'a> {
     fn new(entries: EntryStream<'a>, to_target: Option<Rebase>) -> Self {
-        MergeSide { entries: ReadAhead::new(entries, heap_size), to_target, head: None }
+        MergeSide { entries: Prefetched::new(entries, heap_size), to_target, head: None }
     }
 
     /// Returns the path in the target of the next node outside of `skip`.

@@ -117,17 +117,17 @@ impl NewAcls {
     /// # Cancel safety
     ///
     /// It only reads.
-    pub async fn above(&self, conn: &dyn Conn, top: &ZkPath) -> Result<Above> {
+    pub async fn above(&self, conn: &dyn Conn, top: &ZkPath) -> Result<AnonymousPerms> {
         let stated = Some(self.stated.clone()).filter(|acl| !acl.is_empty());
         let default = stated.or_else(|| self.configured(top));
         let is_open = default.is_some_and(|acl| permissions(&acl, &[]).has(Perms::CREATE));
         let Some(parent) = top.parent().filter(|parent| !is_open && self.is_in_cell(parent)) else {
-            return Ok(Above::default());
+            return Ok(AnonymousPerms::default());
         };
         match conn.acl(parent).await {
-            Ok((acl, _)) => Ok(Above(permissions(&acl, &[]))),
-            Err(err) if err.kind() == ErrorKind::NoAuth => Ok(Above(Perms::NONE)),
-            Err(err) if is_missing(&err) => Ok(Above::default()),
+            Ok((acl, _)) => Ok(AnonymousPerms(permissions(&acl, &[]))),
+            Err(err) if err.kind() == ErrorKind::NoAuth => Ok(AnonymousPerms(Perms::NONE)),
+            Err(err) if is_missing(&err) => Ok(AnonymousPerms::default()),
             Err(err) => Err(err),
         }
     }
@@ -287,17 +287,17 @@ pub async fn read_parent_acls(conn: &dyn Conn, paths: BTreeSet<ZkPath>) -> Paren
     stream::iter(reads).buffer_unordered(MAX_CONCURRENT_READS).collect().await
 }
 
-/// What the node above the missing parents of copies allows strangers. The default allows everything.
+/// What the node above the missing parents of copies allows unauthenticated clients. The default allows everything.
 #[derive(Clone, Copy, Debug)]
-pub struct Above(Perms);
+pub struct AnonymousPerms(Perms);
 
-impl Default for Above {
+impl Default for AnonymousPerms {
     fn default() -> Self {
-        Above(Perms::ALL)
+        AnonymousPerms(Perms::ALL)
     }
 }
 
-impl Above {
+impl AnonymousPerms {
     /// Returns the ACL from which the missing parents of a `copy` get theirs.
     ///
     /// It is empty if strangers would gain `READ` or `CREATE` by that, so that [`NewAcls::apply`] chooses one.

@@ -453,7 +453,7 @@ impl Context {
 
     /// Performs many small reads in a few round trips. `extract` takes the value from each reply.
     ///
-    /// For node data, use [`ReadAhead`](super::input::read_ahead::ReadAhead).
+    /// For node data, use [`DataReader`](crate::input::data_reader::DataReader).
     pub(super) async fn read_all<T>(
         &self,
         reads: Vec<Read>,

@@ -364,7 +364,7 @@ fn changed_since_plan(edit: &Edit, node: Option<&Entry>) -> Error {
 
 /// Which edits are written.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Part {
+pub(super) enum WantedEdits {
     All(PlanAge),
     /// The copies of a move.
     BeforeDeletes,
@@ -376,7 +376,7 @@ pub(super) async fn write(
     plan: &CellPlan,
     progress: &mut CellProgress,
     supervisor: &dyn Supervisor,
-    part: Part,
+    part: WantedEdits,
 ) -> Result<()> {
     let connection = connection_of(&progress.pin);
     let samples = Vec::new();
@@ -387,7 +387,7 @@ pub(super) async fn write(
     while let Some(page) = next {
         let mut page = page?;
         let first_delete = page.edits.iter().position(|edit| matches!(edit, Edit::Delete(_)));
-        if let (Part::BeforeDeletes, Some(length)) = (part, first_delete) {
+        if let (WantedEdits::BeforeDeletes, Some(length)) = (part, first_delete) {
             page.edits.truncate(length);
             return writer.write_page(&page, part).await;
         }
@@ -431,11 +431,11 @@ struct CellWriter<'a> {
 
 impl CellWriter<'_> {
     /// Writes the open edits of `page`, run by run. After a lost reply or a race, compares the nodes and retries.
-    async fn write_page(&mut self, page: &Page, part: Part) -> Result<()> {
+    async fn write_page(&mut self, page: &Page, part: WantedEdits) -> Result<()> {
         let CellWriter { conn, plan, supervisor, .. } = *self;
         let open = open_edits(page, self.progress);
         // One request for nodes that were just read needs no comparison.
-        let mut is_just_read = part == Part::All(PlanAge::JustRead)
+        let mut is_just_read = part == WantedEdits::All(PlanAge::JustRead)
             && !plan.edits.is_paged()
             && !self.progress.is_move
             && self.next_run(&open, 1) == [open.len()];

@@ -126,7 +126,7 @@ use zkcells::internal::tree::TreePin;
 use zkcells::{Acl, Conn, Error, ErrorKind, Result};
 
 pub use self::acls::read_with_acl;
-use self::apply::Part;
+use self::apply::WantedEdits;
 pub use self::edits::{Edits, Page};
 pub use self::plan::{CellPlan, Edit, Plan, cell_name};
 pub(crate) use self::plan::{
@@ -500,7 +500,8 @@ impl Rollout {
             if self.plan.is_move && !self.plan.is_atomic() {
                 self.copy(conn, wave.clone(), last_copying, supervisor).await?;
             }
-            self.each_cell(conn, wave.clone(), Stage::Write(Part::All(age)), supervisor).await?;
+            self.each_cell(conn, wave.clone(), Stage::Write(WantedEdits::All(age)), supervisor)
+                .await?;
             let cells = self.plan.cells().get(wave.clone()).unwrap_or_default();
             let next = waves.get(index + 1).and_then(|next| self.plan.cells().get(next.clone()));
             supervisor.check(cells, next.unwrap_or_default(), total - wave.end).await?;
@@ -524,7 +525,8 @@ impl Rollout {
         last: usize,
         supervisor: &dyn Supervisor,
     ) -> Result<()> {
-        self.each_cell(conn, wave.clone(), Stage::Write(Part::BeforeDeletes), supervisor).await?;
+        self.each_cell(conn, wave.clone(), Stage::Write(WantedEdits::BeforeDeletes), supervisor)
+            .await?;
         if wave.contains(&last) {
             self.compare(conn, supervisor).await?;
         }
@@ -691,7 +693,7 @@ fn present_state((plan, progress): (&CellPlan, &CellProgress)) -> CellReport {
 #[derive(Clone, Copy)]
 enum Stage {
     Compare,
-    Write(Part),
+    Write(WantedEdits),
     Verify,
 }
 

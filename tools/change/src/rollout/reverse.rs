@@ -22,7 +22,7 @@ use zkcells::{
 use zkcells_data::sources::hidden_acl;
 
 use super::acls::{add_acls, or_empty};
-use super::apply::{Detail, MAX_ROUNDS, Part};
+use super::apply::{Detail, MAX_ROUNDS, WantedEdits};
 use super::plan::{after_create, after_set_acl, counter_too_high, key_of, unrestorable};
 use super::planning::missing_ancestors;
 use super::progress::{
@@ -770,9 +770,14 @@ async fn attempt(
         writing.pin = progress.pin.clone();
         writing.unreverted = Some(UnrevertedNodes::new(reversal.unreverted.copies));
         let supervisor = OnlyRestores(supervisor);
-        let written =
-            apply::write(conn, inverse, &mut writing, &supervisor, Part::All(PlanAge::Unknown))
-                .await;
+        let written = apply::write(
+            conn,
+            inverse,
+            &mut writing,
+            &supervisor,
+            WantedEdits::All(PlanAge::Unknown),
+        )
+        .await;
         result = result.and(written);
         unfinished.extend(unfinished_nodes([(inverse, &writing)])?);
         let skipped = writing.unreverted.take().unwrap_or_default();

@@ -29,7 +29,7 @@ use zkcells_data::sources::{
 
 use self::probe::{Access, PlannedWrites, Prober};
 use crate::batch::COUNTER_STEP;
-use crate::new_acls::{Above, NewAcls};
+use crate::new_acls::{AnonymousPerms, NewAcls};
 use crate::openness::{is_more_open, is_open, may_replace, reveals};
 use crate::rollout::{
     Edit, MAX_PROBLEMS, Plan, Removal, acl_key, add_acls_to_deletes, after_create, after_set_acl,
@@ -479,7 +479,7 @@ impl Pass<'_> {
         let mut planned = Vec::new();
         let above = match &self.options.new_acls {
             Some(rule) => rule.above(self.target.conn, &top).await?,
-            None => Above::default(),
+            None => AnonymousPerms::default(),
         };
         for path in missing.into_iter().rev() {
             saved_path =

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use zkcells::{Acl, Conn, Error, ErrorKind, ZkPath};
-use zkcells_change::new_acls::{Above, NewAcls};
+use zkcells_change::new_acls::{AnonymousPerms, NewAcls};
 use zkcells_change::rollout::{Edit, Plan};
 
 use super::planner::Parents;
@@ -20,7 +20,7 @@ pub(super) struct NewParents {
     named: HashMap<ZkPath, Edit>,
     new_acls: Option<NewAcls>,
     /// What is above each highest missing node, once a copy has needed it.
-    above: HashMap<ZkPath, Above>,
+    above: HashMap<ZkPath, AnonymousPerms>,
 }
 
 impl NewParents {

@@ -34,7 +34,7 @@ use crate::context::Context;
 use crate::copy_advice::name_source;
 use crate::exit::{PARTIAL, Stop};
 use crate::input::args::PathArgs;
-use crate::input::read_ahead::ReadAhead;
+use crate::input::data_reader::DataReader;
 use crate::input::{address, target};
 use crate::term::output::print_message;
 use crate::term::progress::Progress;
@@ -397,9 +397,9 @@ impl<'a> Planner<'a> {
         let is_small = paths.len() <= MAX_SMALL_NODES;
         // If the nodes exist, their edits will need their ACLs.
         let mut ahead = if parents == Parents::Irrelevant && !is_small {
-            ReadAhead::with_acls(conn.clone(), paths.to_vec())
+            DataReader::with_acls(conn.clone(), paths.to_vec())
         } else {
-            ReadAhead::new(conn.clone(), paths.to_vec())
+            DataReader::new(conn.clone(), paths.to_vec())
         };
         let acls = read_acls(&*conn, if is_small { paths } else { &[] });
         let above = may_be_new.iter().filter(|_| is_small).flat_map(|path| {

@@ -6,7 +6,7 @@ use zkcells_data::inspect::item::Item;
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
-use crate::input::read_ahead::ReadAhead;
+use crate::input::data_reader::DataReader;
 use crate::input::target;
 use crate::term::names::display_name;
 
@@ -38,7 +38,7 @@ pub(crate) struct CatArgs {
 pub(super) async fn run(context: &mut Context, args: CatArgs) -> Result<(), Stop> {
     let targets = target::resolve(context, &args.nodes).await;
     let paths = targets.iter().map(|target| target.path.clone());
-    let mut ahead = ReadAhead::new(context.conn.clone(), paths);
+    let mut ahead = DataReader::new(context.conn.clone(), paths);
     let is_interactive = context.out.is_terminal() && !context.out.is_json();
     let shows_paths = args.long || (is_interactive && targets.len() > 1);
     let decodes = args.decode || (is_interactive && !args.raw);

@@ -36,11 +36,11 @@ use crate::change::{ChangeKind, JsonArgs, NewAclArgs, PlanArgs, Planner};
 use crate::context::{Context, Missing};
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
+use crate::input::data_reader::DataReader;
 use crate::input::directory::{DirectoryWriter, stated_acl};
 use crate::input::endpoint::Endpoint;
 use crate::input::location::Location;
 use crate::input::new_file::{self, Readers, file_error};
-use crate::input::read_ahead::ReadAhead;
 use crate::input::side::{Side, is_pattern, node_path, unexpanded};
 use crate::input::target;
 use crate::options::SideOptions;
@@ -448,7 +448,7 @@ struct Content {
 /// Reads the sources of single copies, in batches.
 struct SourceReader<'a> {
     transfers: std::vec::IntoIter<Transfer>,
-    ahead: ReadAhead,
+    ahead: DataReader,
     /// The connection to the sources, unless their ACLs are ignored.
     acls_from: Option<&'a dyn Conn>,
     /// Whether the sources may be in a backup, where an empty ACL is unknown.
@@ -467,7 +467,7 @@ impl<'a> SourceReader<'a> {
             transfers.iter().filter_map(|transfer| transfer.from.path().cloned()).collect();
         SourceReader {
             transfers: transfers.into_iter(),
-            ahead: ReadAhead::new(source.conn.clone(), paths),
+            ahead: DataReader::new(source.conn.clone(), paths),
             acls_from: (!ignores_acls).then_some(&*source.conn),
             is_offline: context.offline.is_some(),
             max_bytes: context.max_node_size(),

@@ -12,8 +12,8 @@ use zkcells_data::inspect::item::Item;
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
+use crate::input::data_reader::DataReader;
 use crate::input::descendants::Descendants;
-use crate::input::read_ahead::ReadAhead;
 use crate::input::target;
 use crate::input::target::NodeTarget;
 use crate::term::describe::{coloured, long_line, missing_line, preview};
@@ -94,7 +94,7 @@ pub(super) async fn run(context: &mut Context, mut args: LsArgs) -> Result<(), S
     // With -l, each node has a stat.
     let all = lists.iter().flat_map(|list| &list.nodes).zip(stats.as_slice());
     let paths = all.filter(|(_, stat)| has_preview(stat)).map(|(node, _)| node.path.clone());
-    let mut ahead = ReadAhead::new(context.conn.clone(), paths);
+    let mut ahead = DataReader::new(context.conn.clone(), paths);
     for Listing { parent, nodes } in lists {
         // The reader of `-0` is a program, which needs full paths.
         let parent = parent.filter(|_| !context.out.is_null_terminated());

@@ -104,7 +104,7 @@ impl Endpoint {
     /// `TooLarge` for more than `max_bytes` bytes.
     pub(crate) async fn read(&self, max_bytes: usize) -> Result<Bytes, Error> {
         match self {
-            // Nodes are read through `ReadAhead`.
+            // Nodes are read through `DataReader`.
             Endpoint::Node(path) => Err(Error::unexpected_reply("get", path)),
             Endpoint::File(file) => {
                 read(&self.to_string(), File::open(file).await, max_bytes).await

@@ -3,6 +3,7 @@
 pub(crate) mod acl;
 pub(crate) mod address;
 pub(crate) mod args;
+pub(crate) mod data_reader;
 pub(crate) mod descendants;
 pub(crate) mod directory;
 pub(crate) mod endpoint;
@@ -12,7 +13,6 @@ pub(crate) mod local_name;
 pub(crate) mod location;
 pub(crate) mod new_file;
 pub(crate) mod new_node;
-pub(crate) mod read_ahead;
 pub(crate) mod saved;
 pub(crate) mod saved_places;
 pub(crate) mod search;

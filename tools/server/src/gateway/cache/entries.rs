@@ -43,7 +43,7 @@ pub(crate) fn hash_of(path: &str) -> u64 {
 
 /// What a read returns besides the stat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Part {
+pub(crate) enum Content {
     Stat,
     Data,
     Children,
@@ -140,7 +140,7 @@ impl RecentReads {
 
 /// A read of a node that the link has sent.
 struct Fetch {
-    part: Part,
+    part: Content,
     waiters: Vec<(CacheReader, WantedWatch)>,
 }
 
@@ -217,7 +217,7 @@ impl LinkCache {
     pub(crate) fn get(
         &mut self,
         path: &str,
-        part: Part,
+        part: Content,
         least: Freshness,
     ) -> Option<Result<(Bytes, Stat), ErrorCode>> {
         let node = self.nodes.get_mut(path)?;
@@ -228,21 +228,21 @@ impl LinkCache {
         node.was_hit = true;
         let Some(stat) = node.stat else { return Some(Err(ErrorCode::NO_NODE)) };
         let body = match part {
-            Part::Stat => Bytes::new(),
-            Part::Data => entry.data.clone()?,
-            Part::Children => entry.children.clone()?,
+            Content::Stat => Bytes::new(),
+            Content::Data => entry.data.clone()?,
+            Content::Children => entry.children.clone()?,
         };
         Some(Ok((body, stat)))
     }
 
     /// Returns about how many bytes a fetch of `part` transfers, if the node's current stat is known.
-    pub(crate) fn expected_bytes(&self, path: &str, part: Part) -> Option<usize> {
+    pub(crate) fn expected_bytes(&self, path: &str, part: Content) -> Option<usize> {
         let node = self.nodes.get(path).filter(|node| node.entry.is_some())?;
         let stat = node.stat.unwrap_or_default();
         Some(match part {
-            Part::Stat => 0,
-            Part::Data => stat.data_length.unsigned_abs() as usize,
-            Part::Children => stat.num_children.unsigned_abs() as usize * CHILD_BYTES,
+            Content::Stat => 0,
+            Content::Data => stat.data_length.unsigned_abs() as usize,
+            Content::Children => stat.num_children.unsigned_abs() as usize * CHILD_BYTES,
         })
     }
 
@@ -250,7 +250,7 @@ impl LinkCache {
     pub(crate) fn watch(
         &mut self,
         (reader, wanted): (CacheReader, WantedWatch),
-        (path, part): (&str, Part),
+        (path, part): (&str, Content),
         result: &Result<(Bytes, Stat), ErrorCode>,
     ) {
         let stat = match result {
@@ -261,9 +261,9 @@ impl LinkCache {
         // Each watch belongs to one list of `setWatches`. Only a restored watch can have missed a change.
         let (list, since) = match (wanted, part) {
             (WantedWatch::NoWatch, _) => return,
-            (WantedWatch::Watch, Part::Stat) => (List::Exist, None),
-            (WantedWatch::Watch, Part::Data) => (List::Data, None),
-            (WantedWatch::Watch, Part::Children) => (List::Child, None),
+            (WantedWatch::Watch, Content::Stat) => (List::Exist, None),
+            (WantedWatch::Watch, Content::Data) => (List::Data, None),
+            (WantedWatch::Watch, Content::Children) => (List::Child, None),
             (WantedWatch::Restored(list, since), _) => (list, Some(since)),
         };
         let has_read_part = matches!(list, List::Data | List::Child);
@@ -286,7 +286,7 @@ impl LinkCache {
     /// Adds `waiter` to a fetch in flight. Returns `false` if there is none.
     pub(crate) fn join_fetch(
         &mut self,
-        (path, part): (&str, Part),
+        (path, part): (&str, Content),
         waiter: Option<(CacheReader, WantedWatch)>,
     ) -> bool {
         let mut fetches = self.nodes.get_mut(path).into_iter().flat_map(|node| &mut node.fetches);
@@ -298,7 +298,7 @@ impl LinkCache {
     /// Records a fetch that the caller sends. Returns its path, and the watches that the link has on an existing node.
     pub(crate) fn begin_fetch(
         &mut self,
-        (path, part): (&str, Part),
+        (path, part): (&str, Content),
         sent: Freshness,
         waiter: Option<(CacheReader, WantedWatch)>,
     ) -> (Arc<str>, Kinds) {
@@ -342,8 +342,8 @@ impl LinkCache {
             // A copy, so that the entry does not keep the link's whole buffer alive.
             let body = || found.result.as_ref().ok().map(|(body, _)| Bytes::copy_from_slice(body));
             match (&mut entry, part) {
-                (Some(entry), Part::Data) => entry.data = body(),
-                (Some(entry), Part::Children) => entry.children = body(),
+                (Some(entry), Content::Data) => entry.data = body(),
+                (Some(entry), Content::Children) => entry.children = body(),
                 _ => {}
             }
             // A missing node can have no child watch, but its data watch reports the create.
@@ -373,14 +373,14 @@ impl LinkCache {
     }
 
     /// Returns a part of a watched node that is no longer cached, unless it was evicted.
-    pub(crate) fn missing_part(&self, path: &str) -> Option<Part> {
+    pub(crate) fn missing_part(&self, path: &str) -> Option<Content> {
         let node = self.nodes.get(path).filter(|node| node.stat.is_some())?;
         let entry = node.entry.as_ref();
         if node.watched_parts.has(Kinds::DATA) && entry.is_none_or(|entry| entry.data.is_none()) {
-            return Some(Part::Data);
+            return Some(Content::Data);
         }
         let lacks_children = entry.is_none_or(|entry| entry.children.is_none());
-        (node.watched_parts.has(Kinds::CHILDREN) && lacks_children).then_some(Part::Children)
+        (node.watched_parts.has(Kinds::CHILDREN) && lacks_children).then_some(Content::Children)
     }
 
     /// Renews a node whose stat is still `stat`. Returns `false` if it is not.

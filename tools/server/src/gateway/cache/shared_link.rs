@@ -27,7 +27,7 @@ use zkcells_wire::server::watch_table::{Kinds, List};
 use zkcells_wire::{ErrorCode, Request, WatchEvent, raw};
 
 use super::counts::CacheCounts;
-use super::entries::{CacheReader, Freshness, LinkCache, Part, WantedWatch};
+use super::entries::{CacheReader, Content, Freshness, LinkCache, WantedWatch};
 use super::peer::{Peer, PeerMessage, ReadResult, SharedReply};
 use super::position::{Tag, is_transaction};
 use crate::gateway::xids::next_xid;
@@ -104,7 +104,7 @@ impl SharedLinkStatus {
 pub(crate) struct NodeRead<'a> {
     /// The path on the servers.
     pub(crate) path: Cow<'a, str>,
-    pub(crate) part: Part,
+    pub(crate) part: Content,
     pub(crate) watch: WantedWatch,
 }
 
@@ -141,7 +141,7 @@ enum SharedPurpose {
     Nobody,
     ChildWatches(Vec<Arc<str>>),
     DataWatch(Arc<str>),
-    Fetch(Arc<str>, Part),
+    Fetch(Arc<str>, Content),
     /// An `exists` that shows whether a watched node has changed without an event.
     Renewal(Arc<str>),
     Client(i64),
@@ -207,7 +207,7 @@ struct SharedLinkState {
 }
 
 /// A fetch that is about to be sent: the path, the part, and the watches that the link has on the node.
-type NewFetch = (Arc<str>, Part, Kinds);
+type NewFetch = (Arc<str>, Content, Kinds);
 
 impl SharedLinkState {
     fn set_zxid(&mut self, zxid: i64) {
@@ -224,7 +224,7 @@ impl SharedLinkState {
     /// Records a fetch. Returns `None` if such a fetch is in flight.
     fn begin_fetch(
         &mut self,
-        node: (&str, Part),
+        node: (&str, Content),
         now: Moment,
         waiter: Option<(CacheReader, WantedWatch)>,
     ) -> Option<NewFetch> {
@@ -252,25 +252,25 @@ impl SharedLinkState {
             let watch = true;
             // An entry needs a data watch. If the read may not leave one, an `exists` goes first.
             let sets_data_watch = match part {
-                Part::Stat => true,
+                Content::Stat => true,
                 // On a missing node, only `exists` leaves a watch.
-                Part::Data => link_watches != Kinds::NONE,
-                Part::Children => link_watches.has(Kinds::DATA),
+                Content::Data => link_watches != Kinds::NONE,
+                Content::Children => link_watches.has(Kinds::DATA),
             };
             if !sets_data_watch {
                 let exists = Request::Exists { path: path.clone(), watch };
                 self.requests.send(&exists, SharedPurpose::DataWatch(key.clone()));
             }
             let read = match part {
-                Part::Stat => Request::Exists { path, watch },
-                Part::Data => Request::GetData { path, watch },
-                Part::Children => Request::GetChildren2 { path, watch },
+                Content::Stat => Request::Exists { path, watch },
+                Content::Data => Request::GetData { path, watch },
+                Content::Children => Request::GetChildren2 { path, watch },
             };
             self.requests.send(&read, SharedPurpose::Fetch(key, part));
         }
     }
 
-    fn fetch_in_background(&mut self, node: (&str, Part), now: Moment) {
+    fn fetch_in_background(&mut self, node: (&str, Content), now: Moment) {
         let fetch = self.begin_fetch(node, now, None);
         self.send_fetches(fetch);
     }
@@ -283,7 +283,7 @@ impl SharedLinkState {
         let missing = self.cache.missing_part(&path);
         match missing.map(|part| (part, self.cache.expected_bytes(&path, part))) {
             // The size of the part is unknown until the stat is cached again.
-            Some((_, None)) => self.fetch_in_background((&path, Part::Stat), now),
+            Some((_, None)) => self.fetch_in_background((&path, Content::Stat), now),
             Some((part, Some(bytes))) if bytes <= self.refreshes.allowed_bytes => {
                 self.refreshes.allowed_bytes -= bytes;
                 self.fetch_in_background((&path, part), now);
@@ -509,7 +509,7 @@ impl SharedLink {
             if bytes > MAX_AHEAD_BYTES.min(room) {
                 break;
             }
-            let next = if expected.is_some() { part } else { Part::Stat };
+            let next = if expected.is_some() { part } else { Content::Stat };
             if let Some(fetch) = state.begin_fetch((&path, next), terms.now, None) {
                 if next == part {
                     state.counts.add_prefetch();
@@ -800,9 +800,11 @@ impl SharedLink {
             }
             SharedPurpose::Fetch(path, part) => {
                 match part {
-                    Part::Stat if exists_has_watch => state.cache.mark_watched(&path, Kinds::DATA),
-                    Part::Data if is_ok => state.cache.mark_watched(&path, Kinds::DATA),
-                    Part::Children if is_ok => state.cache.mark_watched(&path, Kinds::CHILDREN),
+                    Content::Stat if exists_has_watch => {
+                        state.cache.mark_watched(&path, Kinds::DATA)
+                    }
+                    Content::Data if is_ok => state.cache.mark_watched(&path, Kinds::DATA),
+                    Content::Children if is_ok => state.cache.mark_watched(&path, Kinds::CHILDREN),
                     _ => {}
                 }
                 let found = ReadResult { zxid: state.zxid, result: reply.split_stat() };
@@ -818,7 +820,7 @@ impl SharedLink {
                 // If the stat has changed or is unknown, a fetch replaces the entry and fires the watches that have
                 // missed a change.
                 if !exists_has_watch || !state.cache.renew(&path, stat, fetched) {
-                    state.fetch_in_background((&path, Part::Stat), now);
+                    state.fetch_in_background((&path, Content::Stat), now);
                 }
             }
             SharedPurpose::Client(key) => {

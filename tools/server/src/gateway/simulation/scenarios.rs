@@ -17,7 +17,7 @@ use zkcells_wire::{
 use super::fleet::{CELLS, Configuration, Fault, Fleet, GATEWAYS, client_host, gateway_host};
 use super::network::{Endpoint, Port};
 use super::simulate;
-use crate::gateway::cache::entries::{Part, WantedWatch};
+use crate::gateway::cache::entries::{Content, WantedWatch};
 use crate::gateway::cache::peer::Peer;
 use crate::gateway::cache::shared_link::{NodeRead, ReadTerms};
 
@@ -911,7 +911,7 @@ mod reads {
             Raw::connect(fleet, 0).await.call_all(&[watch("/zk/nyc/a"), watch("/zk/nyc/b")]).await;
             let reads = ["/a", "/a", "/b", "/a"].map(|path| NodeRead {
                 path: nyc.path(path).into(),
-                part: Part::Data,
+                part: Content::Data,
                 watch: WantedWatch::NoWatch,
             });
             let peer = Peer::new(0, ([127, 0, 0, 1], 1).into());

@@ -21,8 +21,8 @@ use crate::change::targets::has_cell_wildcard;
 use crate::context::{Context, Missing};
 use crate::exit::Stop;
 use crate::input::args::PathArgs;
+use crate::input::data_reader::DataReader;
 use crate::input::location::{Location, servers_of};
-use crate::input::read_ahead::ReadAhead;
 use crate::input::target::{self, NodeTarget};
 use crate::term::describe::counted;
 use crate::term::names::display_name;
@@ -77,7 +77,7 @@ impl Fleet {
     ) -> Result<(), Stop> {
         let conn = context.conn.clone();
         let paths: Vec<_> = targets.iter().map(|it| it.path.clone()).collect();
-        let ahead = ReadAhead::new(conn.clone(), paths.clone());
+        let ahead = DataReader::new(conn.clone(), paths.clone());
         let replies =
             stream::unfold(ahead, |mut ahead| async move { Some((ahead.next().await?, ahead)) });
         let reads = replies

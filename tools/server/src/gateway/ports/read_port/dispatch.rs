@@ -214,7 +214,7 @@ impl Dispatcher {
     pub(super) fn poll_given_up(&self, cx: &mut Context, index: usize, since: Moment) -> bool {
         let mount = cx.routes[index].mount();
         let is_elsewhere = |step: &QueuedRequest| match &step.work {
-            Work::Part(other, _) | Work::Watches(other, ..) | Work::Watch(other, ..) => {
+            Work::Content(other, _) | Work::Watches(other, ..) | Work::Watch(other, ..) => {
                 *other != index
             }
             Work::Request(request) => {
@@ -278,7 +278,7 @@ impl Dispatcher {
             Some(time) => cx.clock.leave_within(time),
             None => cx.on_connection_loss()?,
         }
-        if let Work::Part(index, _) = step.work {
+        if let Work::Content(index, _) = step.work {
             self.queue.pop();
             self.scatter_gather.add(index, Err(ErrorCode::CONNECTION_LOSS), 0)?;
             return Ok(Next::Continue);
@@ -320,7 +320,7 @@ fn fits(cx: &Context, usages: [WatchUsage; 2]) -> bool {
 /// Returns who serves `step`. For a request that spans cells, that is the gateway, which splits it.
 fn target(cx: &mut Context, step: &QueuedRequest) -> Target {
     let request = match &step.work {
-        Work::Part(index, _) | Work::Watches(index, ..) | Work::Watch(index, ..) => {
+        Work::Content(index, _) | Work::Watches(index, ..) | Work::Watch(index, ..) => {
             return Target::Cell(*index);
         }
         Work::Reply(_) | Work::Collect(_) | Work::Request(Request::GetEphemerals { .. }) => {
@@ -428,7 +428,7 @@ impl Dispatcher {
                 let purpose = Purpose::Client(xid, WatchChange::of(&request));
                 cx.routes[self.current].send(request, purpose, now);
             }
-            Work::Part(index, request) => cx.routes[index].send(request, Purpose::Part, now),
+            Work::Content(index, request) => cx.routes[index].send(request, Purpose::Content, now),
             Work::Watches(index, lists, seen) => {
                 let since = zxid_seen(cx, &cx.routes[index], seen);
                 cx.routes[index].set_watches(*lists, since, now);
@@ -714,8 +714,10 @@ impl Dispatcher {
         }
         let SharedReply { reply, number } = shared;
         let Some(QueuedRequest { xid, work, .. }) = self.queue.pop() else { return Ok(()) };
-        let is_part = matches!(work, Work::Part(..));
-        let (Work::Request(mut request) | Work::Part(_, mut request)) = work else { return Ok(()) };
+        let is_part = matches!(work, Work::Content(..));
+        let (Work::Request(mut request) | Work::Content(_, mut request)) = work else {
+            return Ok(());
+        };
         let route = &mut cx.routes[self.current];
         route.reading.on_reply(reply.body.len(), cx.clock.now);
         // From now on, the client uses only entries that are fetched after this reply.
@@ -849,7 +851,7 @@ impl Dispatcher {
         {
             let parts = scatter_gather::parts(cx, &request).into_iter().map(|(index, part)| {
                 let bytes = part.encode().len();
-                (Work::Part(index, part), bytes)
+                (Work::Content(index, part), bytes)
             });
             self.queue.push_parts((xid, arrived), parts.chain([(Work::Collect(request), bytes)]));
         }

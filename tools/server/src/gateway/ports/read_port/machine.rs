@@ -450,7 +450,7 @@ impl Machine {
                 self.on_rejected(index, code);
                 Err(Stop::Disconnect)
             }
-            (Purpose::Part, _) => {
+            (Purpose::Content, _) => {
                 let result = route.translation.inbound(sent.op, &sent.paths, reply);
                 self.dispatcher.scatter_gather.add(index, result, reply.body.len())
             }
@@ -508,7 +508,7 @@ impl Machine {
             cx.clock.leave_within(Duration::ZERO);
         }
         for purpose in
-            purposes.into_iter().filter(|it| matches!(it, Purpose::Client(..) | Purpose::Part))
+            purposes.into_iter().filter(|it| matches!(it, Purpose::Client(..) | Purpose::Content))
         {
             cx.on_connection_loss()?;
             cx.routes[index].impact = cx.routes[index].impact.max(OutageImpact::Failed);

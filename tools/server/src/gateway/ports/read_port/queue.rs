@@ -9,7 +9,7 @@ use zkcells::Moment;
 use zkcells_wire::server::watch_table::{List, WatchLists};
 use zkcells_wire::{ErrorCode, Request, Response};
 
-use crate::gateway::cache::entries::{Part, WantedWatch};
+use crate::gateway::cache::entries::{Content, WantedWatch};
 use crate::gateway::cache::position::ClientPosition;
 use crate::gateway::ports::relay::{MAX_IN_FLIGHT, MAX_IN_FLIGHT_BYTES};
 
@@ -45,7 +45,7 @@ pub(super) enum Work {
     /// The reply is known already.
     Reply(Result<Response, ErrorCode>),
     /// One route's part of a request that spans cells. Its result is kept for the `Collect` step that follows.
-    Part(usize, Request),
+    Content(usize, Request),
     /// Replies to a request that spans cells, by combining the results of its parts.
     Collect(Request),
     /// The part of a `setWatches` for one route, with the header zxid that the client has seen.
@@ -58,7 +58,7 @@ impl QueuedRequest {
     /// Returns what is sent to a cell for this step, if that is one request.
     pub(super) fn request(&self) -> Option<&Request> {
         match &self.work {
-            Work::Request(request) | Work::Part(_, request) => Some(request),
+            Work::Request(request) | Work::Content(_, request) => Some(request),
             _ => None,
         }
     }
@@ -86,17 +86,17 @@ impl QueuedRequest {
     }
 
     /// Returns the client's path, the part and the watch of a read that the cache can serve.
-    pub(super) fn cached_read(&self) -> Option<(&str, Part, WantedWatch)> {
+    pub(super) fn cached_read(&self) -> Option<(&str, Content, WantedWatch)> {
         let wanted = |watch: &bool| if *watch { WantedWatch::Watch } else { WantedWatch::NoWatch };
         Some(match &self.work {
             Work::Watch(_, list, path, since) => {
-                (path, Part::Stat, WantedWatch::Restored(*list, *since))
+                (path, Content::Stat, WantedWatch::Restored(*list, *since))
             }
-            Work::Request(Request::Exists { path, watch }) => (path, Part::Stat, wanted(watch)),
-            Work::Request(Request::GetData { path, watch }) => (path, Part::Data, wanted(watch)),
+            Work::Request(Request::Exists { path, watch }) => (path, Content::Stat, wanted(watch)),
+            Work::Request(Request::GetData { path, watch }) => (path, Content::Data, wanted(watch)),
             Work::Request(
                 Request::GetChildren { path, watch } | Request::GetChildren2 { path, watch },
-            ) => (path, Part::Children, wanted(watch)),
+            ) => (path, Content::Children, wanted(watch)),
             _ => return None,
         })
     }

@@ -32,7 +32,7 @@ pub(super) enum Purpose {
     /// The client, with this xid.
     Client(i32, WatchChange),
     /// `ScatterGather`, because this is one part of a request that spans cells.
-    Part,
+    Content,
     /// Nobody, but the session is useless if it fails.
     Credentials,
     /// As `Credentials`. The client's next request waits for the events of this `setWatches`.
@@ -45,7 +45,7 @@ pub(super) enum Purpose {
 impl Purpose {
     /// Whether requests for other cells must wait for the reply.
     fn is_awaited(self) -> bool {
-        matches!(self, Purpose::Client(..) | Purpose::Part | Purpose::Watches)
+        matches!(self, Purpose::Client(..) | Purpose::Content | Purpose::Watches)
     }
 }
 

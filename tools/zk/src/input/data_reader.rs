@@ -1,4 +1,4 @@
-//! `ReadAhead`: returns the data of many nodes in order, for `zk cat`, `cp`, `ls` and the planner.
+//! `DataReader`: returns the data of many nodes in order, for `zk cat`, `cp`, `ls` and the planner.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ const MAX_ACLS: usize = 8192;
 pub(crate) type KnownAcl = Option<(Vec<Acl>, Stat)>;
 
 /// Returns the data of many nodes, one after the other.
-pub(crate) struct ReadAhead {
+pub(crate) struct DataReader {
     conn: Arc<dyn Conn>,
     reader: BatchReader,
     /// The paths that `reader` gets once their ACLs were read.
@@ -24,15 +24,15 @@ pub(crate) struct ReadAhead {
     acls: VecDeque<KnownAcl>,
 }
 
-impl ReadAhead {
+impl DataReader {
     pub(crate) fn new(conn: Arc<dyn Conn>, paths: impl IntoIterator<Item = ZkPath>) -> Self {
         let reader = BatchReader::new(paths.into_iter().map(Read::Get));
-        ReadAhead { conn, reader, without_acl: Vec::new().into_iter(), acls: VecDeque::new() }
+        DataReader { conn, reader, without_acl: Vec::new().into_iter(), acls: VecDeque::new() }
     }
 
     /// Like `new`, but first reads the ACLs, whose stats show the sizes of the nodes.
     pub(crate) fn with_acls(conn: Arc<dyn Conn>, paths: Vec<ZkPath>) -> Self {
-        ReadAhead { without_acl: paths.into_iter(), ..Self::new(conn, []) }
+        DataReader { without_acl: paths.into_iter(), ..Self::new(conn, []) }
     }
 
     /// Returns the ACL of the node that `next` has just returned. It must be called for each node, or for none.
@@ -87,7 +87,7 @@ mod tests {
                 expected.insert(position, Err(ErrorKind::NoNode));
             }
             let spy = Arc::new(Spy::new(conn));
-            let mut ahead = ReadAhead::new(spy.clone(), paths);
+            let mut ahead = DataReader::new(spy.clone(), paths);
             let mut seen = Vec::new();
             while let Some(reply) = ahead.next().await {
                 seen.push(reply.map(|node| node.data.len()).map_err(|err| err.kind()));
