@@ -19,21 +19,20 @@ pub use crate::mirror::nodes::{MIRROR_SUFFIX, enclosing_copy};
 
 // Plumbing that both products use, and that must not differ between them: limits, paths, the clock, retries, searches.
 pub use crate::model::{
-    GIVE_UP_AFTER, MAX_REQUEST, Namespace, Position, Rebase, if_exists, wall_clock,
+    GIVE_UP_AFTER, MAX_REQUEST, Namespace, Position, Rebase, if_exists, is_wait_for_servers,
+    wall_clock,
 };
 pub use crate::runtime::backoff::Backoff;
 pub use crate::wildcard::resolve::expand;
 
 // The recipes' own rules about node names. `zk who` and the health checks apply them to every node of a scan, for which
 // `recipes::inspect` would need requests of its own.
-pub use crate::recipes::common::NodeKind;
-pub use crate::recipes::common::mixed_names_warning;
+pub use crate::recipes::common::{NodeKind, mixed_names_warning};
 
 // Parts of `recipes::inspect`, for tools that search many paths and cannot afford all its requests for each.
 pub use crate::recipes::inspect::{RecipeKind, inspect_only};
 
 // `zk` has one exit code for a lock that is held, and another for an outage.
-pub use crate::model::is_wait_for_servers;
 
 /// The rules for service names, which the DNS server must apply as lookups do.
 pub mod naming {
@@ -45,17 +44,18 @@ pub mod naming {
 ///
 /// The gateway and the health checks must reach servers as sessions do. These types change with the dialling code.
 pub mod servers {
-    pub use crate::conn::zk::dial::probed_server::{ProbedServer, ServerStream, connect_to_host};
+    pub use crate::conn::zk::dial::probed_server::{ProbedServer, connect_to_host};
     pub use crate::conn::zk::dial::servers::{DialPurpose, ProbedEnsemble, Servers};
+    pub use crate::conn::zk::dial::stream::ServerStream;
     pub use crate::conn::zk::server_session::ServerSession;
 }
 
 /// The inside of a `MemoryEnsemble`, for the test server, so that both have one implementation of ZooKeeper.
 pub mod store {
     pub use crate::conn::memory::ensemble::access::ClientIdentity;
-    pub use crate::conn::memory::ensemble::frontend::Frontend;
     pub use crate::conn::memory::ensemble::json::read_tree_file;
     pub use crate::conn::memory::ensemble::state::EnsembleState;
+    pub use crate::conn::memory::ensemble::state::Frontend;
     pub use crate::conn::memory::ensemble::transaction::Transaction;
     pub use crate::conn::memory::ensemble::tree::DataNode;
 }

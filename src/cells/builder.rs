@@ -15,7 +15,7 @@ use crate::model::{CellName, Error, ErrorKind, Result};
 use super::address::Address;
 use super::config::OtherCell;
 use super::embedded::Embedded;
-use super::environment::Environment;
+use super::environment::{Environment, read_bounded};
 use super::file::{FileContext, FileEntries, check_global_keys, check_max_request, check_timeout};
 use super::json::ConfigValue;
 use super::local::Local;
@@ -24,9 +24,6 @@ use super::{CellConfig, CellTable, Cells};
 pub(super) const FILE_VARIABLE: &str = "ZK_CLIENT_CONFIG";
 /// The variable that holds the configuration itself.
 pub(super) const JSON_VARIABLE: &str = "ZK_CLIENT_CONFIG_JSON";
-
-/// The maximum size of a configuration file.
-const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// The files that a configuration may come from, as they were before they were read. `None` is a missing file.
 pub(super) type FileStamps = BTreeMap<PathBuf, Option<Stamp>>;
@@ -488,8 +485,4 @@ fn without_values(why: &str) -> String {
 pub(super) fn config_error(place: &str, why: impl Into<String>) -> Error {
     let escaped: String = place.escape_debug().collect();
     Error::new("config", escaped, ErrorKind::Config).with_detail(why)
-}
-
-pub(super) fn read_bounded(file: &Path) -> std::io::Result<Vec<u8>> {
-    zkcells_text::read_at_most(&File::open(file)?, MAX_FILE_BYTES)
 }

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::Address;
 use super::embedded::Embedded;
-use super::{Address, Cells};
 use crate::model::{
     Acl, Auth, CellName, Error, ErrorKind, Rebase, Result, StorePassword, Tls, ZkPath,
 };
@@ -47,9 +47,9 @@ pub struct CellConfig {
     pub(crate) give_up_after: Option<Duration>,
     /// Whether `address` is the cell's read server, and not its ensemble.
     pub(crate) is_read_server: bool,
-    /// Only the entries of the file have it. [`Cells::cell`] leaves it out, so that a new port closes no connection.
+    /// Only the entries of the file have it. `Cells::cell` leaves it out, so that a new port closes no connection.
     pub(crate) gateway_port: Option<u16>,
-    /// Why a secret of `auth` could not be read. [`Cells::cell`] never returns such a cell, so nothing connects to it.
+    /// Why a secret of `auth` could not be read. `Cells::cell` never returns such a cell, so nothing connects to it.
     pub(crate) unreadable_auth: Option<String>,
     /// The same for a secret of `tls`.
     pub(crate) unreadable_tls: Option<String>,
@@ -148,8 +148,12 @@ impl CellConfig {
 
     /// Returns the mapping from paths of callers to paths on the servers: `/zk/<cell>/x` to `<root>/x`.
     pub fn mount(&self) -> Rebase {
-        let top = Cells::path_of(&self.name);
+        let top = path_of(&self.name);
         let root = self.root.clone().unwrap_or_else(|| top.clone());
         Rebase::new(top, root)
     }
+}
+
+pub(super) fn path_of(cell: &CellName) -> ZkPath {
+    ZkPath::root().child("zk").child(cell.as_str())
 }

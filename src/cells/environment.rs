@@ -1,9 +1,16 @@
 //! The process environment as `CellsBuilder` reads it, in a struct that tests can fake.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::fs::File;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
+
+use parking_lot::Mutex;
+
+use crate::model::panics::contain;
+
+pub(super) const LOCAL_CELL_VARIABLE: &str = "ZK_CLIENT_LOCAL_CELL";
 
 type Variables = dyn Fn(&str) -> Option<OsString> + Send + Sync;
 type HostName = dyn Fn() -> io::Result<OsString> + Send + Sync;
@@ -59,5 +66,23 @@ impl Environment {
 impl fmt::Debug for Environment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Environment")
+    }
+}
+
+/// The maximum size of a configuration file.
+const MAX_FILE_BYTES: u64 = 1 << 20;
+
+pub(super) fn read_bounded(file: &Path) -> std::io::Result<Vec<u8>> {
+    zkcells_text::read_at_most(&File::open(file)?, MAX_FILE_BYTES)
+}
+
+/// Logs that a setting is not honoured. Each text is logged once, however often its file is read.
+pub(super) fn warn_once(warning: &str) {
+    static LOGGED: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    let mut logged = LOGGED.lock();
+    if !logged.iter().any(|it| it == warning) {
+        logged.push(warning.to_owned());
+        drop(logged);
+        contain(|| tracing::warn!(target: "zkcells::cells", warning, "configuration"));
     }
 }

@@ -10,10 +10,10 @@ use crate::model::{
 };
 
 use super::address::{self, Address};
-use super::environment::Environment;
+use super::config::path_of;
+use super::environment::{Environment, LOCAL_CELL_VARIABLE};
 use super::json::ConfigValue;
-use super::local::LOCAL_CELL_VARIABLE;
-use super::{CellConfig, Cells, properties, secret};
+use super::{CellConfig, properties, secret};
 
 /// The settings in a configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -130,7 +130,7 @@ impl FileEntries {
 
     /// Fails if sites would store the global cell in different places.
     pub(super) fn check_global_roots(&self) -> Result<(), String> {
-        let default_root = Cells::path_of(&CellName::global());
+        let default_root = path_of(&CellName::global());
         let root = |cell: &CellConfig| cell.root.clone().unwrap_or_else(|| default_root.clone());
         let sites = || self.cells.iter().filter(|(key, _)| hides("global", key));
         for ((key, cell), (next_key, next)) in sites().zip(sites().skip(1)) {

@@ -127,7 +127,7 @@ fn credentials(text: &str) -> Result<Auth, String> {
     if module.ends_with("Krb5LoginModule") {
         // The client crate always takes the default credentials of the Kerberos library.
         if ["keyTab", "principal", "ticketCache"].iter().any(|name| options.contains_key(name)) {
-            super::warn_once(
+            super::environment::warn_once(
                 "keyTab, principal and ticketCache of the JAAS file are not used; tickets come from \
                  kinit, or from the keytab in KRB5_CLIENT_KTNAME",
             );

@@ -2,10 +2,8 @@
 
 use crate::model::{CellName, Error, ErrorKind, Result};
 
-use super::environment::Environment;
+use super::environment::{Environment, LOCAL_CELL_VARIABLE};
 use super::file::FileEntries;
-
-pub(super) const LOCAL_CELL_VARIABLE: &str = "ZK_CLIENT_LOCAL_CELL";
 
 /// Returns the advice for a local cell that is unknown or was guessed.
 pub(super) fn how_to_set() -> String {

@@ -93,13 +93,11 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use zkcells_os::files::Stamp;
 
 pub use address::Address;
 pub use builder::CellsBuilder;
 
-use crate::model::panics::contain;
 use crate::model::{Auth, CellName, Error, ErrorKind, Result, Tls, ZkPath};
 
 use builder::{FileStamps, config_error};
@@ -259,7 +257,7 @@ impl Cells {
 
     /// Returns the path of a cell, `/zk/<cell>`.
     pub fn path_of(cell: &CellName) -> ZkPath {
-        ZkPath::root().child("zk").child(cell.as_str())
+        config::path_of(cell)
     }
 
     /// The configuration file; the user's own if both default files were read. `None` if no file was read.
@@ -427,17 +425,6 @@ impl Cells {
             follow_members: false,
             ..config
         })
-    }
-}
-
-/// Logs that a setting is not honoured. Each text is logged once, however often its file is read.
-fn warn_once(warning: &str) {
-    static LOGGED: Mutex<Vec<String>> = Mutex::new(Vec::new());
-    let mut logged = LOGGED.lock();
-    if !logged.iter().any(|it| it == warning) {
-        logged.push(warning.to_owned());
-        drop(logged);
-        contain(|| tracing::warn!(target: "zkcells::cells", warning, "configuration"));
     }
 }
 

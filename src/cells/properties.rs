@@ -4,7 +4,7 @@ use std::path::Path;
 
 use zkcells_text::properties::parse;
 
-use super::builder::read_bounded;
+use super::environment::read_bounded;
 use crate::model::{Error, ErrorKind, Result, Secret, StorePassword, Tls};
 
 impl Tls {
@@ -87,7 +87,7 @@ fn apply(tls: &mut Tls, name: &str, value: &str) -> Result<(), &'static str> {
         "protocol" => expect(&["TLS", "TLSv1.2", "TLSv1.3"], "expected TLSv1.2 or TLSv1.3")?,
         "hostnameverification" | "endpoint.identification.algorithm" => {
             if !["true", "HTTPS"].iter().any(|on| on.eq_ignore_ascii_case(value)) {
-                super::warn_once(
+                super::environment::warn_once(
                     "a properties file turns off host name verification, but names are verified anyway; \
                      set tls.server_name if the certificates have another name",
                 );

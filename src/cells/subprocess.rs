@@ -2,7 +2,7 @@
 
 use super::Cells;
 use super::builder::{FILE_VARIABLE, JSON_VARIABLE, config_error};
-use super::local::LOCAL_CELL_VARIABLE;
+use super::environment::LOCAL_CELL_VARIABLE;
 use crate::model::Result;
 
 /// The variable with which `zk` connects to one ensemble instead of the cells.

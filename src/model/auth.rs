@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 use zkcells_os::files::others_may_write;
 
-use super::error::{Error, ErrorKind, Result};
+use super::error::{Error, Result};
+use super::error_kind::ErrorKind;
 
 /// A larger file is not a password or a key.
 const MAX_FILE_BYTES: u64 = 64 * 1024;

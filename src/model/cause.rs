@@ -9,7 +9,7 @@
 //! | `hides_node` | the node that was read is gone, or can no longer be followed |
 //! | `outlasted` | the first [`Stage`] at which a recipe tries again instead of giving up |
 
-use super::error::ErrorKind;
+use super::error_kind::ErrorKind;
 
 /// Why a call has failed, as far as that decides about a retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,7 +5,8 @@
 use bytes::Bytes;
 
 use super::call_kind::CallKind;
-use super::error::{Error, ErrorKind, Result};
+use super::error::{Error, Result};
+use super::error_kind::ErrorKind;
 use super::node::{Acl, CreateOptions, Mode, Version};
 use super::path::ZkPath;
 use super::request::{MultiOp, Op, Read, Request};

@@ -10,6 +10,7 @@ mod cell_state;
 mod commits;
 mod directory_use;
 mod error;
+mod error_kind;
 pub mod fault;
 mod hosts;
 pub(crate) mod json;

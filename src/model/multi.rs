@@ -250,7 +250,7 @@ impl Extend<MultiOp> for Multi {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::error::ErrorKind;
+    use crate::model::error_kind::ErrorKind;
 
     #[test]
     fn a_multi_reports_its_first_bad_path() {

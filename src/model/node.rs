@@ -13,7 +13,8 @@ use sha1::{Digest as _, Sha1};
 
 pub use zkcells_wire::Stat;
 
-use super::error::{Error, ErrorKind, Result};
+use super::error::{Error, Result};
+use super::error_kind::ErrorKind;
 use super::path::ZkPath;
 
 /// A node's data together with its [`Stat`].

@@ -1,6 +1,7 @@
 //! `Partial`: the result of a read that spans cells or subtrees, of which some may have failed.
 
-use super::error::{Error, ErrorKind, Result};
+use super::error::{Error, Result};
+use super::error_kind::ErrorKind;
 use super::namespace::Position;
 use super::path::ZkPath;
 

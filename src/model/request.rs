@@ -12,7 +12,8 @@ pub(crate) use super::limits::largest_request;
 pub use super::multi::{Multi, MultiOp, MultiReply};
 
 use super::auth::Identity;
-use super::error::{Error, ErrorKind, Result};
+use super::error::{Error, Result};
+use super::error_kind::ErrorKind;
 use super::lease::Lease;
 use super::moment::{DEFAULT_TIMEOUT, IntoDeadline, Moment};
 use super::node::{Acl, Children, CreateOptions, Node, Stat, Version};

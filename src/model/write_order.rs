@@ -14,7 +14,7 @@ use std::thread::ThreadId;
 
 use parking_lot::Mutex;
 
-use super::error::ErrorKind;
+use super::error_kind::ErrorKind;
 
 /// The unfinished writes of one cell. Clones share them.
 #[derive(Clone, Debug, Default)]

@@ -4,8 +4,7 @@ use std::mem::size_of;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::options::CacheOptions;
-use super::order::Callers;
+use super::options::{CacheOptions, Callers};
 use super::ticket::Ticket;
 use crate::model::{
     Children, Error, ErrorKind, Moment, Node, Read, ReadReply, Reply, Request, Result, Stat, ZkPath,

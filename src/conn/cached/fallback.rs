@@ -19,7 +19,7 @@ use futures::FutureExt as _;
 use super::entry::{CachedValue, Key, ReadKind};
 use super::subtree::WatchedSubtree;
 use super::ticket::{Connectivity, Ticket};
-use super::{CacheState, Hit};
+use super::{CacheState, Hit, Served};
 use crate::conn::Pending;
 use crate::model::origin::Origin;
 use crate::model::{
@@ -32,20 +32,11 @@ use crate::runtime::join::join_all;
 
 /// How long a read waits for its reply before it falls back.
 const REPLY_WAIT: Duration = Duration::from_secs(1);
-/// How many reads may wait for the watch of their cell, to be repeated then.
-pub(super) const MAX_UNWATCHED_READS: usize = 1000;
 /// Pauses between the probes of a silent cell.
 const PROBE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
 /// Sends a read to the servers, and caches its reply.
 pub(super) type Fetch = Box<dyn Fn(&Arc<CacheState>, Request) -> Pending<Reply> + Send + Sync>;
-
-/// Where the reply to a read that may fall back has come from.
-pub(super) enum Served {
-    Servers(Reply),
-    /// One hit for each node of the request.
-    Memory(Vec<Hit>),
-}
 
 /// A read of one or more nodes of one cell, which falls back for all of them or for none.
 struct Fallback {

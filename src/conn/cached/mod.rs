@@ -36,8 +36,7 @@ pub use self::options::CacheOptions;
 pub(crate) use self::subtree::Listener;
 
 use self::entry::{CacheEntry, CachedValue, Key, ReadKind};
-use self::fallback::{MAX_UNWATCHED_READS, Served};
-use self::order::Callers;
+use self::options::Callers;
 use self::subtree::{Subtrees, WatchedSubtree};
 use self::ticket::{Connectivity, Ticket};
 use super::{Call, Conn, Pending};
@@ -47,6 +46,9 @@ use crate::model::{
 };
 use crate::runtime::background::{BACKGROUND, check_not_forked};
 use crate::runtime::join::join_all;
+
+/// How many reads may wait for the watch of their cell, to be repeated then.
+const MAX_UNWATCHED_READS: usize = 1000;
 
 /// A connection that serves reads from memory. Everything else goes to the connection that it wraps.
 ///
@@ -869,6 +871,13 @@ impl fmt::Debug for CachedConn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CachedConn").field("conn", &self.state.conn).finish_non_exhaustive()
     }
+}
+
+/// Where the reply to a read that may fall back has come from.
+enum Served {
+    Servers(Reply),
+    /// One hit for each node of the request.
+    Memory(Vec<Hit>),
 }
 
 #[cfg(test)]

@@ -150,3 +150,19 @@ impl CacheOptions {
         Ok(self)
     }
 }
+
+/// Who calls a cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Callers {
+    /// One client. Its calls take effect in their order.
+    One,
+    /// The clients of the HTTP API. The write of one client does not affect the reads of the others.
+    Independent,
+}
+
+impl Callers {
+    /// Whether reads may fall back to entries of any age. One of several clients may have lost its permission since.
+    pub(super) fn have_fallback(self, options: &CacheOptions) -> bool {
+        self == Callers::One && !options.max_stale.is_zero()
+    }
+}

@@ -8,22 +8,21 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::entry::{Entries, empty_entries};
-use super::options::CacheOptions;
-use super::order::{Callers, InFlightCount};
+use super::options::{CacheOptions, Callers};
 use super::ticket::{Period, Ticket};
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::EventHook;
 use crate::model::panics::contain;
 use crate::model::{
-    Error, ErrorKind, Event, EventKind, Moment, MultiOp, Op, Read, Request, Result, Session,
-    TreeEvent, TreeWatch, ZkPath,
+    Caller, Error, ErrorKind, Event, EventHook, EventKind, Moment, MultiOp, Op, Read, Request,
+    Result, Session, TreeEvent, TreeWatch, ZkPath,
 };
 use crate::runtime::background::{BACKGROUND, check_not_forked, or_pending};
 use crate::runtime::backoff::Backoff;
@@ -500,6 +499,44 @@ impl WatchedSubtree {
                 period.end();
             }
         });
+    }
+}
+
+/// The pending writes and syncs of a subtree.
+#[derive(Default)]
+pub(super) struct InFlightCount {
+    all: AtomicUsize,
+    /// Those that are not reorderable, by task.
+    ordered: Mutex<HashMap<Caller, usize>>,
+}
+
+impl InFlightCount {
+    pub(super) fn is_empty(&self) -> bool {
+        self.all.load(Ordering::SeqCst) == 0
+    }
+
+    /// Whether the reads of `task` must not fall back now.
+    pub(super) fn holds_back(&self, task: Caller) -> bool {
+        self.ordered.lock().contains_key(&task)
+    }
+
+    pub(super) fn add(&self, task: Option<Caller>) {
+        self.all.fetch_add(1, Ordering::SeqCst);
+        if let Some(task) = task {
+            *self.ordered.lock().entry(task).or_default() += 1;
+        }
+    }
+
+    pub(super) fn remove(&self, task: Option<Caller>) {
+        self.all.fetch_sub(1, Ordering::SeqCst);
+        let Some(task) = task else { return };
+        let mut ordered = self.ordered.lock();
+        match ordered.get_mut(&task) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => {
+                ordered.remove(&task);
+            }
+        }
     }
 }
 

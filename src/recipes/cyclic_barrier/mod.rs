@@ -43,9 +43,9 @@ mod party;
 mod snapshot;
 mod state;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use self::party::Party;
 pub(super) use self::snapshot::{is_cyclic_state, read_cyclic_snapshot};
 pub(super) use self::state::PARTY_PREFIX;
 use self::state::{Arrival, CyclicState};
@@ -54,7 +54,7 @@ use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Acl, Error, ErrorKind, IntoPath, Mode, Multi, Node, Result, Version, ZkPath, if_exists,
 };
-use crate::recipes::common::{Json, Owner, Wait, directory, foreign_data, sync_for_writes};
+use crate::recipes::common::{Json, Owner, directory, foreign_data, sync_for_writes};
 use crate::runtime::backoff;
 
 /// The operation name in error messages.
@@ -129,61 +129,6 @@ impl CyclicBarrier {
     pub fn with_acl(mut self, acl: impl Into<Vec<Acl>>) -> Self {
         self.acl = acl.into();
         self
-    }
-
-    /// Waits until all parties have arrived. Use [`Wait`] to set a timeout. Returns how many parties were still
-    /// missing after this party's arrival: 0 for the last.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-    /// use zkcells::MemoryConn;
-    /// use zkcells::recipes::CyclicBarrier;
-    /// let alone = CyclicBarrier::new(MemoryConn::new(), "/app/phase", 1);
-    /// assert_eq!(alone.wait().await?, 0);
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// - `Broken`, with the reason: a party gave up or died, or the barrier was reset. It stays broken until
-    ///   [`reset`](Self::reset).
-    /// - `Disagreement` if waiting parties specify a different number of parties or failure tolerance.
-    /// - `SessionExpired`, unless failures are tolerated.
-    /// - `Revoked` if another client deleted the barrier or overwrote the arrival.
-    /// - `BadArguments` for zero parties. `BadData` if the node holds something else. Any error from writing
-    ///   the arrival.
-    /// - `OutcomeUnknown` if a reply was lost and the state no longer shows the arrival: another generation
-    ///   has opened since, or 64 were broken.
-    /// - The errors of a [call that may not wait](Wait#calls-that-may-not-wait), if the timeout is zero.
-    ///
-    /// After an error, a party that has arrived breaks the barrier for the others, unless they have passed by then.
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropping the future after the arrival breaks the barrier in the background, as an interrupt does in
-    /// Java.
-    #[doc(alias = "await")]
-    pub fn wait<'a>(&self) -> Wait<'a, usize> {
-        let this = self.clone();
-        Wait::with_end(OP, &self.path, async move |limit, end| {
-            let mut party = None;
-            let waited = async { party.insert(Party::new(&this, limit).await?).run().await };
-            let err = tokio::select! {
-                biased;
-                opened = waited => {
-                    let has_arrived = party.as_ref().is_some_and(Party::may_have_arrived);
-                    return opened.map_err(|err| err.after_write_if(has_arrived));
-                }
-                err = end => err,
-            };
-            match party {
-                Some(party) => {
-                    let has_arrived = party.may_have_arrived();
-                    party.give_up(err).await.map_err(|err| err.after_write_if(has_arrived))
-                }
-                None => Err(err),
-            }
-        })
     }
 
     /// Begins the next generation. Waiting parties get `Broken`.
@@ -314,6 +259,35 @@ async fn existing_party_nodes(
     let names = listed.map(|children| children.names).unwrap_or_default();
     let index_of = |arrival: &Arrival| names.binary_search(&arrival.node_name()).ok();
     Ok(state.arrived.iter().filter_map(index_of).map(|at| path.child(&names[at])).collect())
+}
+
+impl CyclicState {
+    /// The first state of a barrier.
+    pub(super) fn new(barrier: &CyclicBarrier) -> Self {
+        CyclicState {
+            id: fastrand::u64(..),
+            parties: barrier.parties,
+            tolerate_failures: barrier.tolerant,
+            generation: 0,
+            arrived: Vec::new(),
+            broken: None,
+            opened: None,
+            breaks: BTreeMap::new(),
+        }
+    }
+
+    /// The same state with the number of parties and the tolerance of `barrier`.
+    pub(super) fn with_settings_of(mut self, barrier: &CyclicBarrier) -> Self {
+        self.parties = barrier.parties;
+        self.tolerate_failures = barrier.tolerant;
+        self
+    }
+
+    /// Whether `barrier` has the parameters of the waiting parties, or no party is waiting.
+    pub(super) fn agrees(&self, barrier: &CyclicBarrier) -> bool {
+        self.parties == barrier.parties && self.tolerate_failures == barrier.tolerant
+            || self.arrived.is_empty()
+    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::CyclicBarrier;
 use crate::recipes::common::Json;
 
 /// Precedes the id in the name of a party's node.
@@ -62,37 +61,10 @@ pub(super) enum GenerationOutcome {
 }
 
 impl CyclicState {
-    /// The first state of a barrier.
-    pub(super) fn new(barrier: &CyclicBarrier) -> Self {
-        CyclicState {
-            id: fastrand::u64(..),
-            parties: barrier.parties,
-            tolerate_failures: barrier.tolerant,
-            generation: 0,
-            arrived: Vec::new(),
-            broken: None,
-            opened: None,
-            breaks: BTreeMap::new(),
-        }
-    }
-
     /// Parses the data of the node; `None` if it is not a state, or cannot have a next generation.
     pub(super) fn parse(data: &[u8]) -> Option<Self> {
         let state = CyclicState::from_json(data)?;
         (state.generation < u64::MAX).then_some(state)
-    }
-
-    /// The same state with the number of parties and the tolerance of `barrier`.
-    pub(super) fn with_settings_of(mut self, barrier: &CyclicBarrier) -> Self {
-        self.parties = barrier.parties;
-        self.tolerate_failures = barrier.tolerant;
-        self
-    }
-
-    /// Whether `barrier` has the parameters of the waiting parties, or no party is waiting.
-    pub(super) fn agrees(&self, barrier: &CyclicBarrier) -> bool {
-        self.parties == barrier.parties && self.tolerate_failures == barrier.tolerant
-            || self.arrived.is_empty()
     }
 
     /// The state with one more arrival.
@@ -181,6 +153,7 @@ impl Arrival {
 mod tests {
     use super::*;
     use crate::conn::MemoryConn;
+    use crate::recipes::CyclicBarrier;
 
     fn state(parties: usize) -> CyclicState {
         CyclicState::new(&CyclicBarrier::new(MemoryConn::new(), "/b", parties))

@@ -20,10 +20,10 @@ use futures::future::{OptionFuture, join};
 
 use super::exit::Inside;
 use super::round::{
-    MemberData, Ready, Round, RoundMember, deletion_count, max_members,
-    may_have_missed_foreign_ready, members, read_ready,
+    MemberData, READY, Ready, Round, RoundMember, deletion_count, max_members,
+    may_have_missed_foreign_ready, members, read_ready, wait_for_round_end,
 };
-use super::{DoubleBarrier, READY};
+use super::{DoubleBarrier, round};
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
@@ -32,11 +32,14 @@ use crate::model::{
 };
 use crate::recipes::common::layouts::node_names;
 use crate::recipes::common::{
-    Hint, Json, LockMode, Owner, Token, WaitLimit, Waiter, directory, foreign_data, if_readable,
-    recheck_interval, session_for_writes, watched_read, with_long_timeout,
+    Hint, Json, LockMode, Owner, Token, Wait, WaitLimit, Waiter, directory, foreign_data,
+    if_readable, recheck_interval, session_for_writes, watched_read, with_long_timeout,
 };
 use crate::runtime::background::{or_pending, sleep};
 use crate::runtime::backoff;
+
+/// The operation name in error messages.
+pub(super) const OP: &str = "enter";
 
 /// How often to try to create this party's node, for example while other clients delete the directory.
 const MAX_CREATE_ATTEMPTS: u32 = 10;
@@ -586,5 +589,64 @@ async fn is_deleted_soon(conn: &dyn Conn, session: &Session, own: &ZkPath) -> Re
             () = sleep(OWN_NODE_DELETION_TIMEOUT) => Ok(false),
         },
         (Some(_), _) => Ok(false),
+    }
+}
+
+impl DoubleBarrier {
+    /// Enters, and waits until all parties have entered. Use [`Wait`] to set a timeout.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::recipes::DoubleBarrier;
+    /// use zkcells::{ConnExt, MemoryConn};
+    /// let conn = MemoryConn::new();
+    /// let inside = DoubleBarrier::new(conn.clone(), "/app/step", "only", 1).enter().await?;
+    /// assert!(inside.is_valid());
+    /// inside.exit().await?;
+    /// assert!(conn.exists("/app/step").await?.is_none());
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// `NodeExists` if another party has this id. (The call waits up to a second for a node of the same session
+    /// that is being deleted.) `Disagreement` if others expect a different number of parties, or too many
+    /// arrived. `BadArguments` for zero parties, or an id that is empty, `ready` or not a node name. `Revoked`
+    /// if another client deletes this party's node, `SessionExpired`, and errors from creating the node. Once
+    /// the node exists, unreachable servers do not end the wait.
+    ///
+    /// After `SessionExpired` or `OutcomeUnknown`, the others may have counted this party and passed. A call
+    /// never counts for more than one round.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future deletes this party's node in the background. It may already have been counted: to
+    /// the others, the party then entered and left immediately.
+    pub fn enter<'a>(&self) -> Wait<'a, Inside> {
+        let this = self.clone();
+        Wait::new(OP, &self.dir, async move |limit| {
+            let own = this.own_path(&limit)?;
+            limit.wait_for_servers(&this.conn).await;
+            loop {
+                if let Some(inside) = Entrant::new(&this, &own, &limit).await?.enter().await? {
+                    return Ok(inside);
+                }
+                limit.set_wait_reason("an earlier round is still in progress");
+                wait_for_round_end(&this.conn, &limit).await?;
+            }
+        })
+    }
+
+    /// The path of this party's node, if the arguments are valid.
+    pub(super) fn own_path(&self, limit: &WaitLimit) -> Result<ZkPath> {
+        let refused = |why: String| Err(limit.error(ErrorKind::BadArguments).with_detail(why));
+        if self.parties == 0 {
+            return refused("expected at least one party".into());
+        }
+        let id = &self.id;
+        if id.is_empty() || id == READY || id.contains('/') {
+            return refused(format!("the id {id:?} cannot be the name of a member"));
+        }
+        ZkPath::new(limit.path.child(id).as_str())
     }
 }

@@ -8,8 +8,8 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::round::Round;
-use super::{DoubleBarrier, READY};
+use super::DoubleBarrier;
+use super::round::{READY, Round};
 use crate::conn::ConnExt;
 use crate::conn::engine::owned_node::{OwnedNode, Removed};
 use crate::conn::scoped::ScopedConn;

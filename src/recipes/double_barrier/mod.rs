@@ -46,17 +46,10 @@ mod snapshot;
 pub use exit::Inside;
 pub(super) use snapshot::read_double_snapshot;
 
-use self::enter::Entrant;
-use self::round::wait_for_round_end;
+pub(super) use self::round::READY;
 use crate::conn::Conn;
 use crate::conn::scoped::ScopedConn;
-use crate::model::{Acl, ErrorKind, IntoPath, Result, ZkPath};
-use crate::recipes::common::{Wait, WaitLimit};
-
-/// The child that exists during a round.
-pub(super) const READY: &str = "ready";
-/// The operation name in error messages.
-const OP: &str = "enter";
+use crate::model::{Acl, IntoPath, Result, ZkPath};
 
 /// A barrier at a path that a number of parties enter and leave together.
 ///
@@ -125,63 +118,6 @@ impl DoubleBarrier {
     pub fn with_acl(mut self, acl: impl Into<Vec<Acl>>) -> Self {
         self.acl = acl.into();
         self
-    }
-
-    /// Enters, and waits until all parties have entered. Use [`Wait`] to set a timeout.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-    /// use zkcells::recipes::DoubleBarrier;
-    /// use zkcells::{ConnExt, MemoryConn};
-    /// let conn = MemoryConn::new();
-    /// let inside = DoubleBarrier::new(conn.clone(), "/app/step", "only", 1).enter().await?;
-    /// assert!(inside.is_valid());
-    /// inside.exit().await?;
-    /// assert!(conn.exists("/app/step").await?.is_none());
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// `NodeExists` if another party has this id. (The call waits up to a second for a node of the same session
-    /// that is being deleted.) `Disagreement` if others expect a different number of parties, or too many
-    /// arrived. `BadArguments` for zero parties, or an id that is empty, `ready` or not a node name. `Revoked`
-    /// if another client deletes this party's node, `SessionExpired`, and errors from creating the node. Once
-    /// the node exists, unreachable servers do not end the wait.
-    ///
-    /// After `SessionExpired` or `OutcomeUnknown`, the others may have counted this party and passed. A call
-    /// never counts for more than one round.
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropping the future deletes this party's node in the background. It may already have been counted: to
-    /// the others, the party then entered and left immediately.
-    pub fn enter<'a>(&self) -> Wait<'a, Inside> {
-        let this = self.clone();
-        Wait::new(OP, &self.dir, async move |limit| {
-            let own = this.own_path(&limit)?;
-            limit.wait_for_servers(&this.conn).await;
-            loop {
-                if let Some(inside) = Entrant::new(&this, &own, &limit).await?.enter().await? {
-                    return Ok(inside);
-                }
-                limit.set_wait_reason("an earlier round is still in progress");
-                wait_for_round_end(&this.conn, &limit).await?;
-            }
-        })
-    }
-
-    /// The path of this party's node, if the arguments are valid.
-    fn own_path(&self, limit: &WaitLimit) -> Result<ZkPath> {
-        let refused = |why: String| Err(limit.error(ErrorKind::BadArguments).with_detail(why));
-        if self.parties == 0 {
-            return refused("expected at least one party".into());
-        }
-        let id = &self.id;
-        if id.is_empty() || id == READY || id.contains('/') {
-            return refused(format!("the id {id:?} cannot be the name of a member"));
-        }
-        ZkPath::new(limit.path.child(id).as_str())
     }
 }
 

@@ -4,11 +4,13 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::READY;
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{Children, Error, ErrorKind, Result, Stat, ZkPath, if_exists};
 use crate::recipes::common::{Hint, Json, NodeRead, Owner, WaitLimit, read_nodes, watched_read};
+
+/// The child that exists during a round.
+pub(crate) const READY: &str = "ready";
 
 /// The data of a member's node: its owner, and the number of parties that it expects.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -1,7 +1,6 @@
 //! Reads a snapshot of a `DoubleBarrier` and its members without joining.
 
-use super::READY;
-use super::round::{MemberData, Ready};
+use super::round::{MemberData, READY, Ready};
 use crate::conn::{Conn, ConnExt, LARGE_NODE_BYTES};
 use crate::model::{Read, ReadReply, Result, ZkPath, if_exists};
 use crate::recipes::barrier_state::{BarrierParty, BarrierState};

@@ -21,11 +21,11 @@ mod run;
 use std::convert::Infallible;
 
 use futures::stream;
-use serde::{Deserialize, Serialize};
 
 pub use run::Leadership;
 
-use self::observe::Observer;
+pub use self::observe::Leader;
+use self::observe::{LeaderRecord, Observer};
 use super::common::layouts::node_names::{CANDIDATES, LEADER};
 use super::common::layouts::rivals::check_no_rivals;
 use crate::conn::scoped::ScopedConn;
@@ -35,7 +35,7 @@ use crate::model::{
 };
 use crate::recipes::common::{
     Contender, ContenderQueue, Guard, Json, LONG_PAUSE, Layout, LeaderRead, LockRole, NameChoice,
-    Owner, RETRY_PAUSE, Token, Wait, WaitLimit, contenders, explain_loss, foreign_data, loss_error,
+    Owner, RETRY_PAUSE, Wait, WaitLimit, contenders, explain_loss, foreign_data, loss_error,
 };
 use crate::runtime::background::sleep;
 
@@ -166,31 +166,6 @@ const OP: &str = "campaign";
 pub struct Election {
     queue: ContenderQueue,
     path: Result<ZkPath>,
-}
-
-/// The current leader of an election.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Leader {
-    /// Host, process and id. Leaders of other systems may not store them.
-    pub owner: Option<Owner>,
-    /// Information about the leader ([`Election::with_info`]), such as the participant id of a `LeaderLatch`.
-    pub info: Option<String>,
-    /// The fencing token of its leadership. Later leaderships have greater tokens.
-    pub token: Token,
-    /// The node of the leader.
-    pub candidate: ZkPath,
-}
-
-/// The data of `leader`. Vitess writes the owner only.
-#[derive(Debug, Serialize, Deserialize)]
-struct LeaderRecord {
-    #[serde(flatten)]
-    owner: Owner,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    candidate: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    token: Option<String>,
 }
 
 impl Election {

@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use super::{Leader, LeaderRecord};
+use serde::{Deserialize, Serialize};
+
 use crate::conn::ConnExt as _;
 use crate::model::origin::Origin;
 use crate::model::{Error, ErrorKind, Result, Session, ZkPath, if_exists};
 use crate::recipes::common::layouts::node_names::CANDIDATES;
 use crate::recipes::common::layouts::rivals::check_no_rivals;
 use crate::recipes::common::{
-    Contender, ContenderName, ContenderQueue, Hint, Json, LONG_PAUSE, Layout, LockMode,
+    Contender, ContenderName, ContenderQueue, Hint, Json, LONG_PAUSE, Layout, LockMode, Owner,
     RETRY_PAUSE, Token, contenders, watched_read,
 };
 use crate::runtime::background::{or_pending, sleep};
@@ -220,4 +221,29 @@ impl Observer {
             same.then(|| (path, Token::new(token.cell(), LockMode::Exclusive, stat.czxid)))
         }))
     }
+}
+
+/// The current leader of an election.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Leader {
+    /// Host, process and id. Leaders of other systems may not store them.
+    pub owner: Option<Owner>,
+    /// Information about the leader ([`Election::with_info`]), such as the participant id of a `LeaderLatch`.
+    pub info: Option<String>,
+    /// The fencing token of its leadership. Later leaderships have greater tokens.
+    pub token: Token,
+    /// The node of the leader.
+    pub candidate: ZkPath,
+}
+
+/// The data of `leader`. Vitess writes the owner only.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct LeaderRecord {
+    #[serde(flatten)]
+    pub(super) owner: Owner,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) candidate: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) token: Option<String>,
 }

@@ -22,6 +22,7 @@
 //! Based on Vitess's `CreatePidNode`.
 
 mod guarded_nodes;
+mod state;
 mod task;
 
 use std::convert::Infallible;
@@ -33,98 +34,18 @@ use futures::stream;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::unconstrained;
 
-use self::task::{PidTask, Write};
+use self::state::{OP, SeenNode, TaskState, Write, next_state, state_of};
+pub use self::state::{PidLoss, PidPolicy, PidState};
 use crate::conn::Conn;
 use crate::conn::scoped::ScopedConn;
 use crate::model::origin::Origin;
 use crate::model::{
-    Acl, DEFAULT_TIMEOUT, Error, ErrorKind, IntoPath, Lease, Result, Session, SessionState,
-    Updates, ZkPath, null,
+    Acl, DEFAULT_TIMEOUT, ErrorKind, IntoPath, Result, SessionState, Updates, ZkPath, null,
 };
 use crate::recipes::common::{
     Json, Owner, RETRY_PAUSE, Released, Token, Wait, WaitLimit, random_id,
 };
-use crate::runtime::background::{BACKGROUND, or_pending, sleep};
-
-const OP: &str = "pid_node";
-
-/// The policy for a path that already has the node of another process.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum PidPolicy {
-    /// Fail, unless the node expires within 1.5 session timeouts, as the node of a crashed process does.
-    ///
-    /// [`Wait::within`] shortens that wait. There is none if the node is persistent, is in use in this session, or has
-    /// the default contents of a running process on this host.
-    #[default]
-    Fail,
-    /// Wait until it is deleted.
-    Wait,
-    /// Replace it. A process whose node was replaced gives up: the last process wins. A node that is not
-    /// ephemeral is never replaced, so the result is `NodeExists`.
-    Replace,
-}
-
-/// The state of a [`PidGuard`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum PidState {
-    /// The session is connected, and the node existed when it was last seen. This is [no proof](PidGuard#no-exclusion).
-    Held,
-    /// The node may not exist. The session is disconnected or has just reconnected, the node is being created again, or
-    /// the guard waits for the deletion of another node at the path.
-    Suspended,
-    /// The node is given up; [`PidGuard::lost`] returns the reason. Final.
-    Lost,
-}
-
-/// Why a pid node was given up.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub enum PidLoss {
-    /// Another process has a node at the path. These are its contents.
-    Taken(Bytes),
-    /// The node cannot be created again.
-    Failed(Error),
-    /// It was released.
-    Released,
-}
-
-/// The state of the background task.
-#[derive(Clone, Debug)]
-enum TaskState {
-    /// The node is not known to be gone.
-    Created(SeenNode),
-    /// Has the session of the last node.
-    Recreating(Session),
-    /// Why it ended, and whether the node was held until then.
-    Ended(PidLoss, Released),
-}
-
-/// A node that the task has created.
-#[derive(Clone, Debug)]
-struct SeenNode {
-    /// The lease, which is never renewed.
-    lease: Lease,
-    token: Token,
-    /// The [connection](Session::connection) on which a reply has last shown the node.
-    seen_on: Option<u64>,
-}
-
-impl SeenNode {
-    fn is_held(&self) -> bool {
-        let is_seen = self.seen_on.is_some() && self.seen_on == self.lease.session().connection();
-        is_seen && self.lease.is_valid()
-    }
-
-    /// Waits until the lease or the connection is lost.
-    async fn suspended(&self) {
-        tokio::select! {
-            _ = self.lease.lost() => {}
-            () = self.lease.session().connection_changed(self.seen_on) => {}
-        }
-    }
-}
+use crate::runtime::background::sleep;
 
 /// A node for this process, not created yet.
 ///
@@ -253,36 +174,6 @@ impl PidNode {
         let this = self.clone();
         Wait::new(OP, &self.path, async move |limit| this.start(limit).await)
     }
-
-    /// Creates the node at the path of `limit`, and starts the task that keeps it.
-    pub(super) async fn start(&self, limit: WaitLimit) -> Result<PidGuard> {
-        let alive = Arc::new(());
-        let mut task = PidTask::new(self, &limit, Arc::downgrade(&alive));
-        let held = task.create().await.map_err(|why| match why {
-            PidLoss::Taken(contents) => self.taken_error(&limit, ErrorKind::NodeExists, &contents),
-            PidLoss::Failed(err) => err,
-            PidLoss::Released => limit.error(ErrorKind::Closed),
-        })?;
-        let (state_sender, task_state) = watch::channel(TaskState::Created(held.clone()));
-        let (stop, stopped) = oneshot::channel();
-        let (writes, to_write) = mpsc::channel(1);
-        BACKGROUND
-            .spawn(task.run(held, state_sender, stopped, to_write))
-            .map_err(|why| limit.error(ErrorKind::NotSent).with_detail(why))?;
-        let path = limit.path;
-        Ok(PidGuard { path, task_state, stop, writes, alive })
-    }
-
-    /// The error that names the process with these `contents`.
-    fn taken_error(&self, limit: &WaitLimit, kind: ErrorKind, contents: &[u8]) -> Error {
-        let shown: String = String::from_utf8_lossy(contents).chars().take(80).collect();
-        let holder = match Owner::parse(contents) {
-            _ if self.is_member => "another member has this id; each needs its own".into(),
-            Some(owner) => format!("of {owner}"),
-            None => format!("of another process: {shown:?}"),
-        };
-        limit.error(kind).with_detail(holder)
-    }
 }
 
 impl PidGuard {
@@ -404,42 +295,6 @@ impl PidGuard {
                 _ => Released::WasLost,
             },
             () = sleep(DEFAULT_TIMEOUT) => Released::Unconfirmed,
-        }
-    }
-}
-
-fn state_of(task_state: &TaskState) -> PidState {
-    match task_state {
-        TaskState::Created(node) if node.is_held() => PidState::Held,
-        TaskState::Ended(..) => PidState::Lost,
-        TaskState::Created(_) | TaskState::Recreating(_) => PidState::Suspended,
-    }
-}
-
-/// Waits for a state other than `last`. Returns `None` after `Lost`.
-async fn next_state(
-    task_state: &mut watch::Receiver<TaskState>,
-    last: Option<PidState>,
-) -> Option<PidState> {
-    if last == Some(PidState::Lost) {
-        return None;
-    }
-    loop {
-        let (state, held) = match &*task_state.borrow_and_update() {
-            now @ TaskState::Created(held) => (state_of(now), Some(held.clone())),
-            now => (state_of(now), None),
-        };
-        if Some(state) != last {
-            return Some(state);
-        }
-        // A lease or a connection can be lost before the background task has noticed.
-        let held = held.filter(|_| state == PidState::Held);
-        tokio::select! {
-            () = or_pending(held.as_ref().map(SeenNode::suspended)) => {}
-            changed = task_state.changed() => if changed.is_err() {
-                // The background task has exited, so the node is gone.
-                return Some(PidState::Lost);
-            },
         }
     }
 }

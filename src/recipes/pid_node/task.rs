@@ -3,7 +3,7 @@
 //! A *member* is the `PidNode` of a member of a `Group`.
 
 use std::convert::Infallible;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,7 +11,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{info, warn};
 
 use super::guarded_nodes::GuardedNodes;
-use super::{OP, PidLoss, PidNode, PidPolicy, SeenNode, TaskState};
+use super::state::{OP, PidLoss, PidPolicy, SeenNode, TaskState, Write};
+use super::{PidGuard, PidNode};
 use crate::conn::ConnExt;
 use crate::conn::engine::owned_node::{OwnedNode, Removed};
 use crate::conn::scoped::ScopedConn;
@@ -26,7 +27,7 @@ use crate::recipes::common::{
     is_bound_to_ended_session, loss_error, recheck_interval, session_for_writes, watched_read,
     with_long_timeout,
 };
-use crate::runtime::background::{or_pending, sleep};
+use crate::runtime::background::{BACKGROUND, or_pending, sleep};
 use crate::runtime::backoff::{self, Backoff};
 
 /// The pauses after failed attempts.
@@ -35,14 +36,6 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration
 const RESTORE_PAUSE: Duration = Duration::from_millis(100);
 /// How often a failed read of the node is repeated in one session timeout.
 const READ_RETRIES_PER_TIMEOUT: u32 = 6;
-
-/// A request of the guard to set the contents. The task does the write, so that no later node has older contents.
-#[derive(Debug)]
-pub(super) struct Write {
-    pub(super) contents: Bytes,
-    pub(super) origin: Origin,
-    pub(super) done: oneshot::Sender<Result<()>>,
-}
 
 /// Creates the node of a `PidNode`, and creates it again after each loss.
 pub(super) struct PidTask {
@@ -524,8 +517,34 @@ async fn release(seen: SeenNode, mut node: OwnedNode) -> Released {
     }
 }
 
-impl From<Error> for PidLoss {
-    fn from(err: Error) -> Self {
-        PidLoss::Failed(err.with_op(OP))
+impl PidNode {
+    /// Creates the node at the path of `limit`, and starts the task that keeps it.
+    pub(crate) async fn start(&self, limit: WaitLimit) -> Result<PidGuard> {
+        let alive = Arc::new(());
+        let mut task = PidTask::new(self, &limit, Arc::downgrade(&alive));
+        let held = task.create().await.map_err(|why| match why {
+            PidLoss::Taken(contents) => self.taken_error(&limit, ErrorKind::NodeExists, &contents),
+            PidLoss::Failed(err) => err,
+            PidLoss::Released => limit.error(ErrorKind::Closed),
+        })?;
+        let (state_sender, task_state) = watch::channel(TaskState::Created(held.clone()));
+        let (stop, stopped) = oneshot::channel();
+        let (writes, to_write) = mpsc::channel(1);
+        BACKGROUND
+            .spawn(task.run(held, state_sender, stopped, to_write))
+            .map_err(|why| limit.error(ErrorKind::NotSent).with_detail(why))?;
+        let path = limit.path;
+        Ok(PidGuard { path, task_state, stop, writes, alive })
+    }
+
+    /// The error that names the process with these `contents`.
+    pub(super) fn taken_error(&self, limit: &WaitLimit, kind: ErrorKind, contents: &[u8]) -> Error {
+        let shown: String = String::from_utf8_lossy(contents).chars().take(80).collect();
+        let holder = match Owner::parse(contents) {
+            _ if self.is_member => "another member has this id; each needs its own".into(),
+            Some(owner) => format!("of {owner}"),
+            None => format!("of another process: {shown:?}"),
+        };
+        limit.error(kind).with_detail(holder)
     }
 }

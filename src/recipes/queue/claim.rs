@@ -14,7 +14,7 @@ use futures::future::{BoxFuture, FutureExt};
 use tokio::sync::mpsc;
 
 use super::backlog::Ticket;
-use super::layout::{Dirs, acl_for_move, earlier_attempts, first_name};
+use super::layout::{Dirs, acl_for_move, attempts, first_name};
 use super::removal::{Removal, remove};
 use super::{Queue, SetAsideReason};
 use crate::conn::ConnExt;
@@ -285,12 +285,6 @@ impl fmt::Debug for Claim {
             .field("state", &self.state())
             .finish_non_exhaustive()
     }
-}
-
-/// How often the item `name` with this `stat` has been claimed, in the native layout.
-pub(super) fn attempts(name: &str, stat: &Stat) -> u32 {
-    // Each claim creates and deletes a child, so it adds 2 to `cversion`.
-    earlier_attempts(name).unwrap_or(0).saturating_add(stat.cversion.cast_unsigned() / 2)
 }
 
 /// Claims all items of `tickets`, or none. Their data is not decoded yet.

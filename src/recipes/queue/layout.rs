@@ -5,16 +5,18 @@
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
+use std::fmt;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::conn::{Conn, ConnExt};
-use crate::model::{Acl, Error, ErrorKind, Mode, Multi, Perms, Result, Version, ZkPath, if_exists};
-use crate::recipes::common::Layout;
+use crate::model::{
+    Acl, Error, ErrorKind, Mode, Multi, Perms, Result, Stat, Version, ZkPath, if_exists,
+};
 use crate::recipes::common::NodeKind::QueueChild;
 use crate::recipes::common::directory::create_if_missing;
-use crate::recipes::common::session_for_writes;
+use crate::recipes::common::{Layout, session_for_writes};
 
 /// The priority of an item that names none. It is Kazoo's default too.
 const DEFAULT_PRIORITY: u16 = 100;
@@ -324,6 +326,61 @@ pub(super) fn is_delayed(lane: &ZkPath) -> bool {
 
 fn is_number(text: &str, digits: usize) -> bool {
     text.len() == digits && text.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+/// Why an item was set aside. It displays as the word that the name of its node has, such as `attempts`.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+/// use zkcells::recipes::{Queue, SetAsideReason};
+/// let queue = Queue::new(zkcells::MemoryConn::new(), "/app/jobs");
+/// queue.put("send mail").await?;
+/// queue.take().await?.set_aside().await?;
+/// assert_eq!(queue.list().await?[0].reason, Some(SetAsideReason::Rejected));
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum SetAsideReason {
+    /// It has used up its attempts. The logs of the workers have the errors.
+    Attempts,
+    /// Its data could not be decoded.
+    Undecodable,
+    /// A worker has called [`Claim::set_aside`](super::Claim::set_aside) before its last attempt.
+    Rejected,
+}
+
+impl SetAsideReason {
+    pub(super) fn word(self) -> &'static str {
+        match self {
+            SetAsideReason::Attempts => "attempts",
+            SetAsideReason::Undecodable => "undecodable",
+            SetAsideReason::Rejected => "rejected",
+        }
+    }
+
+    /// Returns a name under which the item `name` is set aside. All releases find `name` before its last hyphen.
+    pub(super) fn name_for(self, name: &str) -> String {
+        // The names of other libraries' items can repeat.
+        format!("{name}-{self}.{:010}", fastrand::u32(..))
+    }
+
+    pub(super) fn of(name: &str) -> Option<Self> {
+        let (word, _) = name.rsplit('-').next()?.split_once('.')?;
+        [Self::Attempts, Self::Undecodable, Self::Rejected].into_iter().find(|it| it.word() == word)
+    }
+}
+
+impl fmt::Display for SetAsideReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.word())
+    }
+}
+
+/// How often the item `name` with this `stat` has been claimed, in the native layout.
+pub(super) fn attempts(name: &str, stat: &Stat) -> u32 {
+    // Each claim creates and deletes a child, so it adds 2 to `cversion`.
+    earlier_attempts(name).unwrap_or(0).saturating_add(stat.cversion.cast_unsigned() / 2)
 }
 
 #[cfg(test)]

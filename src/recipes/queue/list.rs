@@ -1,11 +1,9 @@
 //! Lists the items of a queue with their states, for operators.
 
 use std::collections::HashSet;
-use std::fmt;
 use std::time::SystemTime;
 
-use super::claim::attempts;
-use super::layout::Dirs;
+use super::layout::{Dirs, SetAsideReason, attempts};
 use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Error, ErrorKind, Read, ReadReply, Result, Stat, ZkPath, if_exists, wall_clock,
@@ -45,55 +43,6 @@ pub enum ItemState {
     Claimed,
     /// No worker will take it: it has used up its attempts, could not be decoded, or a worker has set it aside.
     SetAside,
-}
-
-/// Why an item was set aside. It displays as the word that the name of its node has, such as `attempts`.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-/// use zkcells::recipes::{Queue, SetAsideReason};
-/// let queue = Queue::new(zkcells::MemoryConn::new(), "/app/jobs");
-/// queue.put("send mail").await?;
-/// queue.take().await?.set_aside().await?;
-/// assert_eq!(queue.list().await?[0].reason, Some(SetAsideReason::Rejected));
-/// # Ok(()) }
-/// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum SetAsideReason {
-    /// It has used up its attempts. The logs of the workers have the errors.
-    Attempts,
-    /// Its data could not be decoded.
-    Undecodable,
-    /// A worker has called [`Claim::set_aside`](super::Claim::set_aside) before its last attempt.
-    Rejected,
-}
-
-impl SetAsideReason {
-    fn word(self) -> &'static str {
-        match self {
-            SetAsideReason::Attempts => "attempts",
-            SetAsideReason::Undecodable => "undecodable",
-            SetAsideReason::Rejected => "rejected",
-        }
-    }
-
-    /// Returns a name under which the item `name` is set aside. All releases find `name` before its last hyphen.
-    pub(super) fn name_for(self, name: &str) -> String {
-        // The names of other libraries' items can repeat.
-        format!("{name}-{self}.{:010}", fastrand::u32(..))
-    }
-
-    fn of(name: &str) -> Option<Self> {
-        let (word, _) = name.rsplit('-').next()?.split_once('.')?;
-        [Self::Attempts, Self::Undecodable, Self::Rejected].into_iter().find(|it| it.word() == word)
-    }
-}
-
-impl fmt::Display for SetAsideReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.word())
-    }
 }
 
 pub(super) async fn list(conn: &dyn Conn, dirs: &Dirs) -> Result<Vec<QueueItem>> {

@@ -46,13 +46,13 @@ use self::backlog::{Backlog, Choice, Local};
 pub use self::claim::Claim;
 use self::fenced::Fence;
 use self::idle::IdlePlace;
+pub use self::layout::SetAsideReason;
 use self::layout::{Dirs, acl_for_move};
-pub use self::list::{ItemState, QueueItem, SetAsideReason};
+pub use self::list::{ItemState, QueueItem};
 pub use self::put::NewItem;
 pub use self::run::Delivery;
-use super::common::Layout;
 use super::common::{
-    Grant, Wait, WaitLimit, check_writable, json, session_for_writes, wait_for_session,
+    Grant, Layout, Wait, WaitLimit, check_writable, json, session_for_writes, wait_for_session,
 };
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};

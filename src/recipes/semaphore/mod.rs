@@ -14,6 +14,7 @@
 //! A waiter that has died keeps its mark, so the waiter behind it also polls the stat of the directory.
 
 mod arrival;
+mod foreign;
 pub(super) mod layout;
 pub(super) mod state;
 
@@ -23,6 +24,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
+use self::arrival::Arrival;
+use self::layout::Directory;
 use super::common::layouts::node_names::PermitName;
 use super::common::layouts::permits::LimitRecord;
 use super::common::watched_read::{self, Hint, any_due};
@@ -38,9 +41,6 @@ use crate::model::{
     ZkPath, if_exists,
 };
 use crate::tree::ancestors::parent_options;
-use arrival;
-use arrival::Arrival;
-use layout::Directory;
 
 /// A semaphore at a path. The valid [`Guard`]s of it never have more permits than its limit.
 ///

@@ -8,7 +8,7 @@
 
 use std::vec;
 
-use super::{Entry, OPERATION};
+use super::entry::{Entry, OPERATION};
 use crate::model::{Error, ErrorKind, Result, ZkPath};
 use crate::tree::MAX_ATTEMPTS;
 

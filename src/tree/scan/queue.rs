@@ -7,9 +7,10 @@ use std::collections::VecDeque;
 
 use futures::stream::StreamExt as _;
 
+use super::entry::{Entry, EntryStream, OPERATION};
 use super::item::{ItemState, ScanItem};
+use super::options::Scan;
 use super::step::Step;
-use super::{Entry, EntryStream, OPERATION, Scan};
 use crate::cells::Cells;
 use crate::model::{CellName, ErrorKind, Result, ZkPath};
 

@@ -8,8 +8,9 @@
 
 use futures::stream::{self, StreamExt as _};
 
+use super::entry::{Entry, entry_of};
 use super::item::{ItemState, ScanItem};
-use super::{Entry, Scan, entry_of};
+use super::options::Scan;
 use crate::cells::Cells;
 use crate::conn::ConnExt as _;
 use crate::model::{

@@ -5,9 +5,10 @@
 
 use std::time::Duration;
 
+use super::events::LocalWatcher;
 use super::state::EnsembleState;
 use super::tree::DataNode;
-use super::watches::{Detached, LocalWatcher};
+use super::watches::Detached;
 use crate::model::{Moment, SessionSender, SessionState};
 
 /// The client-side state of a disconnected session, including its watches and leases.

@@ -6,9 +6,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::watches::LocalWatcher;
 use crate::model::fault::FaultCounts;
-use crate::model::{Event, Moment};
+use crate::model::{Event, LeaseSender, Loss, Moment, Stat, TreeSender, WatchSender};
 
 /// The events of one connection.
 ///
@@ -101,5 +100,46 @@ fn deliver(event: &Event, watcher: LocalWatcher) {
         LocalWatcher::Tree(sender) => sender.changed(event.clone()),
         // A lease is lost at once, whatever happens to events.
         LocalWatcher::Lease(_) => {}
+    }
+}
+
+/// The sender of a watch or a lease. Dropping it reports the end of the session.
+pub(super) enum LocalWatcher {
+    Once(WatchSender),
+    Tree(TreeSender),
+    Lease(LeaseSender),
+}
+
+impl LocalWatcher {
+    pub(super) fn is_withdrawn(&self) -> bool {
+        match self {
+            LocalWatcher::Once(sender) => sender.is_withdrawn(),
+            LocalWatcher::Tree(sender) => sender.is_withdrawn(),
+            LocalWatcher::Lease(sender) => sender.is_released(),
+        }
+    }
+
+    /// Ends a lease that was not renewed in time. Returns when to check again.
+    pub(super) fn check_due(&self) -> Option<Moment> {
+        let LocalWatcher::Lease(sender) = self else { return None };
+        let until = sender.valid_until().filter(|_| !sender.is_released())?;
+        if until.is_past() {
+            sender.lose(Loss::Unproven);
+            return None;
+        }
+        Some(until)
+    }
+
+    /// Resumes the watcher after a reconnect. `before` and `now` are the old and current stat of its node.
+    pub(super) fn reconnected(&self, before: Option<Stat>, now: Option<Stat>) {
+        self.check_due();
+        match self {
+            LocalWatcher::Once(_) => {}
+            LocalWatcher::Tree(sender) => sender.gap(),
+            LocalWatcher::Lease(sender) if before.map(|it| it.czxid) == now.map(|it| it.czxid) => {
+                sender.connected();
+            }
+            LocalWatcher::Lease(sender) => sender.lose(Loss::Deleted),
+        }
     }
 }

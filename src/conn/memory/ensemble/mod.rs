@@ -10,8 +10,8 @@ mod clock;
 pub(super) mod disconnected;
 pub(super) mod events;
 pub(super) mod expiry;
-pub(crate) mod frontend;
 pub(crate) mod json;
+mod lifetime;
 pub(super) mod local_sessions;
 mod quotas;
 pub(super) mod session_params;
@@ -21,6 +21,7 @@ pub(crate) mod tree;
 mod watches;
 
 use std::fmt;
+use std::ops::DerefMut;
 use std::path::Path;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Weak};
@@ -33,6 +34,7 @@ use zkcells_wire::rules::MultiReadLimits;
 use crate::model::{Error, ErrorKind, Moment, Result, Session, SessionState, paused_clock};
 use crate::runtime::background::{sleep, spawn_here};
 use events::EventDelivery;
+use local_sessions::LocalSessions;
 use session_params::SessionParams;
 use state::{EnsembleState, LocalClient};
 
@@ -323,5 +325,44 @@ impl fmt::Display for MemoryEnsemble {
 impl fmt::Debug for MemoryEnsemble {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MemoryEnsemble").field("name", &self.0.name).finish_non_exhaustive()
+    }
+}
+
+impl MemoryEnsemble {
+    /// Gives the ensemble local sessions.
+    ///
+    /// A local session cannot move to another server, and a [`MemoryConn`](crate::MemoryConn) moves at each
+    /// reconnect. The ensemble also applies the [late writes](crate::MemoryConn::deliver_dropped) of sessions that
+    /// have ended.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::internal::LocalSessions;
+    /// use zkcells::{ConnExt, MemoryEnsemble};
+    /// let conn = MemoryEnsemble::new().with_local_sessions(LocalSessions::Upgrading).connect();
+    /// let session = conn.session("/").await?;
+    /// conn.cut();
+    /// assert!(session.state().is_over());
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    #[doc(hidden)] // A test hook.
+    pub fn with_local_sessions(self, local_sessions: LocalSessions) -> Self {
+        self.state().local_sessions = local_sessions;
+        self
+    }
+}
+
+impl MemoryEnsemble {
+    /// Locks the nodes and sessions, for a server. All other users of the ensemble block until the result is dropped.
+    ///
+    /// ```
+    /// let ensemble = zkcells::MemoryEnsemble::from_json(r#"{"/motd": "hello"}"#)?;
+    /// assert_eq!(ensemble.lock().node("/").unwrap().names(), ["motd", "zookeeper"]);
+    /// # Ok::<(), zkcells::Error>(())
+    /// ```
+    #[doc(hidden)] // For the test server, which shares the inside of the ensemble.
+    pub fn lock(&self) -> impl DerefMut<Target = EnsembleState> + '_ {
+        self.state()
     }
 }

@@ -5,28 +5,10 @@
 
 use zkcells_wire::quota::{Fields, LIMITS_NODE, STATS_NODE};
 
-use super::transaction::NodeChange;
-use super::tree::DataTree;
+use super::tree::{DataTree, NodeChange, Usage};
 use crate::model::{Error, ErrorKind, EventKind, Result, ZkPath};
 
 const QUOTA_ROOT: &str = "/zookeeper/quota";
-
-/// The number of nodes and the size of their data, or a change of both.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Usage {
-    pub(super) count: i64,
-    pub(super) bytes: i64,
-}
-
-impl Usage {
-    fn plus(self, other: Usage) -> Usage {
-        // Clients can write any number into a stats node.
-        Usage {
-            count: self.count.saturating_add(other.count),
-            bytes: self.bytes.saturating_add(other.bytes),
-        }
-    }
-}
 
 impl DataTree {
     /// Fails with `QuotaExceeded` if `change` at `path` would leave the usage above a hard limit.

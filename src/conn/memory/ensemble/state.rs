@@ -2,6 +2,7 @@
 //!
 //! `EnsembleState::execute` runs each operation that a `MemoryConn` sends.
 
+use std::any::Any;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,16 +11,15 @@ use zkcells_wire::rules::{MultiReadLimits, is_hardened};
 
 use super::access::{self, ClientIdentity};
 use super::clock::Clock;
-use super::events::EventDelivery;
-use super::expiry::CONTAINER_CHECK_INTERVAL;
-use super::frontend::Frontend;
+use super::events::{EventDelivery, LocalWatcher};
+use super::lifetime::CONTAINER_CHECK_INTERVAL;
 use super::local_sessions::LocalSessions;
 use super::transaction::Transaction;
 use super::tree::{DataNode, DataTree, TxnStamp};
-use super::watches::{LocalWatcher, LocalWatches, Registration, WatchScope};
+use super::watches::{LocalWatches, Registration, WatchScope};
 use crate::model::{
-    Children, Error, ErrorKind, Identity, Lease, LeaseFrom, Moment, MultiOp, Op, Perms, ReadReply,
-    Reply, Result, Session, SessionSender, Stat, TreeWatch, Watch, ZkPath, null,
+    Children, Error, ErrorKind, Event, Identity, Lease, LeaseFrom, Moment, MultiOp, Op, Perms,
+    ReadReply, Reply, Result, Session, SessionSender, Stat, TreeWatch, Watch, ZkPath, null,
 };
 
 /// The session of a `MemoryConn`. "Local" means in-process here, and is unrelated to [`LocalSessions`].
@@ -410,4 +410,43 @@ fn client_of(clients: &HashMap<i64, LocalClient>, session: i64) -> Result<&Local
 
 fn identities(clients: &HashMap<i64, LocalClient>, session: i64) -> &[ClientIdentity] {
     clients.get(&session).map(|client| &*client.identities).unwrap_or_default()
+}
+
+/// The sessions and watches that a server keeps for its own clients. See [`EnsembleState::frontend`].
+///
+/// All methods run under the ensemble's lock, so they must not use a [`MemoryEnsemble`] or its connections.
+pub trait Frontend: Any + Send + Sync {
+    /// Reports an `event` of the transaction `zxid`. `may_read` returns whether a client with some identities may see
+    /// it.
+    fn changed(&self, event: &Event, zxid: i64, may_read: &dyn Fn(&[ClientIdentity]) -> bool);
+
+    /// Whether the ensemble has a quorum. Without one, no container or TTL node expires.
+    fn has_quorum(&self) -> bool;
+
+    /// Whether ACLs may name SASL users.
+    fn has_sasl(&self) -> bool;
+
+    /// Reports an [advance](MemoryEnsemble::advance) of the clock by `millis`.
+    fn clock_advanced(&self, state: &mut EnsembleState, millis: i64);
+
+    /// Reports that a [reset](EnsembleState::reset) has turned the clock back by `millis`.
+    fn clock_rewound(&self, millis: i64);
+
+    /// Ends all sessions, before a [restore](MemoryEnsemble::restore).
+    fn end_sessions(&self, state: &mut EnsembleState);
+}
+
+impl EnsembleState {
+    /// Returns the ensemble's frontend of the type `F`, which is created on first use.
+    pub fn frontend<F: Frontend + Default>(&mut self) -> Arc<F> {
+        let of_type = |known: &Arc<dyn Frontend>| {
+            (known.clone() as Arc<dyn Any + Send + Sync>).downcast().ok()
+        };
+        if let Some(known) = self.frontends.iter().find_map(of_type) {
+            return known;
+        }
+        let new = Arc::<F>::default();
+        self.frontends.push(new.clone());
+        new
+    }
 }

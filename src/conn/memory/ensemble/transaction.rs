@@ -9,22 +9,13 @@ use bytes::Bytes;
 use zkcells_wire::rules::or_root;
 
 use super::access::{self, ClientIdentity};
-use super::expiry::Lifetime;
-use super::quotas::{Usage, check_quota_node};
-use super::tree::{DataNode, DataTree, TxnStamp, Undo};
+use super::lifetime::Lifetime;
+use super::quotas::check_quota_node;
+use super::tree::{DataNode, DataTree, NodeChange, TxnStamp, Undo, Usage};
 use crate::model::{
     Acl, CreateOptions, Error, ErrorKind, Event, EventKind, Mode, MultiOp, MultiReply, Perms,
     Result, Stat, Version, ZkPath, null,
 };
-
-/// An event, and the ACL that decides which sessions may see it.
-#[derive(Debug)]
-pub(super) struct NodeChange {
-    pub(super) event: Event,
-    pub(super) acl: Arc<[Acl]>,
-    /// How much the change adds to the usage of a quota.
-    pub(super) usage: Usage,
-}
 
 /// Writes of one session under one zxid. See [`EnsembleState::write_as`](super::state::EnsembleState::write_as).
 ///

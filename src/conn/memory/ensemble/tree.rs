@@ -9,8 +9,8 @@ use bytes::Bytes;
 use zkcells_wire::quota::Fields;
 
 use super::access::{self, ClientIdentity};
-use super::expiry::{ExpiryIndex, Lifetime};
-use crate::model::{Acl, Node, Perms, Result, Stat, ZkPath, null};
+use super::lifetime::{ExpiryIndex, Lifetime};
+use crate::model::{Acl, Event, Node, Perms, Result, Stat, ZkPath, null};
 
 /// The zxid and time of a transaction.
 #[derive(Clone, Copy, Debug, Default)]
@@ -324,5 +324,31 @@ impl DataTree {
 
     fn parent_mut(&mut self, path: &ZkPath) -> Option<&mut DataNode> {
         self.nodes.get_mut(&path.parent()?)
+    }
+}
+
+/// An event, and the ACL that decides which sessions may see it.
+#[derive(Debug)]
+pub(super) struct NodeChange {
+    pub(super) event: Event,
+    pub(super) acl: Arc<[Acl]>,
+    /// How much the change adds to the usage of a quota.
+    pub(super) usage: Usage,
+}
+
+/// The number of nodes and the size of their data, or a change of both.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Usage {
+    pub(super) count: i64,
+    pub(super) bytes: i64,
+}
+
+impl Usage {
+    pub(super) fn plus(self, other: Usage) -> Usage {
+        // Clients can write any number into a stats node.
+        Usage {
+            count: self.count.saturating_add(other.count),
+            bytes: self.bytes.saturating_add(other.bytes),
+        }
     }
 }

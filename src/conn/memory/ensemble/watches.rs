@@ -4,53 +4,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::access::{self, ClientIdentity};
-use super::events::EventDelivery;
-use super::transaction::NodeChange;
-use crate::model::{
-    Event, EventKind, LeaseSender, Loss, Moment, Perms, Stat, TreeSender, WatchKind, WatchSender,
-    ZkPath,
-};
-
-/// The sender of a watch or a lease. Dropping it reports the end of the session.
-pub(super) enum LocalWatcher {
-    Once(WatchSender),
-    Tree(TreeSender),
-    Lease(LeaseSender),
-}
-
-impl LocalWatcher {
-    fn is_withdrawn(&self) -> bool {
-        match self {
-            LocalWatcher::Once(sender) => sender.is_withdrawn(),
-            LocalWatcher::Tree(sender) => sender.is_withdrawn(),
-            LocalWatcher::Lease(sender) => sender.is_released(),
-        }
-    }
-
-    /// Ends a lease that was not renewed in time. Returns when to check again.
-    pub(super) fn check_due(&self) -> Option<Moment> {
-        let LocalWatcher::Lease(sender) = self else { return None };
-        let until = sender.valid_until().filter(|_| !sender.is_released())?;
-        if until.is_past() {
-            sender.lose(Loss::Unproven);
-            return None;
-        }
-        Some(until)
-    }
-
-    /// Resumes the watcher after a reconnect. `before` and `now` are the old and current stat of its node.
-    fn reconnected(&self, before: Option<Stat>, now: Option<Stat>) {
-        self.check_due();
-        match self {
-            LocalWatcher::Once(_) => {}
-            LocalWatcher::Tree(sender) => sender.gap(),
-            LocalWatcher::Lease(sender) if before.map(|it| it.czxid) == now.map(|it| it.czxid) => {
-                sender.connected();
-            }
-            LocalWatcher::Lease(sender) => sender.lose(Loss::Deleted),
-        }
-    }
-}
+use super::events::{EventDelivery, LocalWatcher};
+use super::tree::NodeChange;
+use crate::model::{Event, EventKind, Loss, Perms, Stat, WatchKind, ZkPath};
 
 /// A watch or lease, with its session and the events of its connection.
 pub(super) struct Registration {

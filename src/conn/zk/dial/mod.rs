@@ -11,6 +11,7 @@
 //! | round | an attempt at each candidate that a survey has found; see [`Rounds`] |
 //! | dial | a few rounds at most, up to the first success. Attempts may come before the first survey; see [`Probing`] |
 
+mod dns_reply;
 mod handshakes;
 mod idle;
 mod leader_sync;
@@ -26,6 +27,7 @@ mod route;
 pub(crate) mod servers;
 #[cfg_attr(not(feature = "dns-srv"), path = "no_srv.rs")]
 mod srv;
+mod stream;
 #[cfg_attr(not(any(feature = "tls", feature = "tls-aws-lc-rs")), path = "no_tls.rs")]
 mod tls;
 

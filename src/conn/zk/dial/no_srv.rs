@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use super::resolve::{DnsReply, LookupError};
+use super::dns_reply::{DnsReply, LookupError};
 use crate::model::SrvName;
 
 pub(super) async fn targets(_: SrvName) -> Result<Vec<String>, String> {

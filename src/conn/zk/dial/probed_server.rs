@@ -4,19 +4,15 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::resolve::error_text;
+use super::stream::ServerStream;
 use super::tls::Encryption;
 use crate::conn::engine::late_copy::ServerKind;
 use crate::model::Tls;
 use crate::runtime::socket::SessionSocket;
-
-/// A connection to a server, encrypted or not.
-pub trait ServerStream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> ServerStream for S {}
 
 /// One address of one host, and what its probe has shown.
 #[derive(Clone)]

@@ -19,6 +19,7 @@ use zkcells_os::net::is_temporary_lookup_error;
 use zkcells_os::shortage;
 use zkcells_wire::membership::{Membership, Transport, is_loopback};
 
+use super::dns_reply::{DnsReply, LookupError};
 use super::srv;
 use crate::model::{Hosts, SrvName, Tls};
 use crate::runtime::background::spawn_here;
@@ -248,22 +249,6 @@ fn replace_hosts(hosts: &mut Vec<Arc<ResolvedName<SocketAddr>>>, names: Vec<Stri
         known.unwrap_or_else(|| ResolvedName::new(name))
     };
     *hosts = names.into_iter().map(known_or_new).collect();
-}
-
-/// What the DNS server of a `dns-srv://` address says about a host. Without addresses, the system is asked.
-#[cfg_attr(not(feature = "dns-srv"), expect(dead_code, reason = "no such server is asked"))]
-pub(super) enum DnsReply {
-    Found(Vec<SocketAddr>),
-    UnknownHost,
-    ServerFailure,
-}
-
-/// Why a lookup has failed.
-pub(super) struct LookupError {
-    pub(super) why: String,
-    /// Whether the previous result is still good, as after a temporary failure. The addresses of a removed name may
-    /// belong to another ensemble by now.
-    pub(super) keeps_previous: bool,
 }
 
 /// A name, with the state of its lookup. It resolves to addresses, or to the targets of SRV records.

@@ -11,7 +11,7 @@ use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::RData;
 use tokio::time::timeout;
 
-use super::resolve::{DnsReply, LookupError};
+use super::dns_reply::{DnsReply, LookupError};
 use crate::model::SrvName;
 
 /// The longest time for a lookup, with all retries and search domains.

@@ -6,9 +6,7 @@ use super::watching::WatchFeed;
 use crate::conn::zk::client::{ServerReply, is_throttled};
 use crate::conn::zk::queue::Job;
 use crate::conn::zk::read_limits::nodes_in;
-use crate::model::{
-    Error, ErrorKind, Moment, MultiOp, Op, ReadReply, Reply, Result, Stat, Version,
-};
+use crate::model::{Error, ErrorKind, Moment, MultiOp, Op, ReadReply, Reply, Result, Version};
 
 /// The maximum number of times that a read is repeated because it races with the recursive watch on its path.
 const MAX_REREADS: u32 = 3;
@@ -267,16 +265,6 @@ fn expected_version(op: &Op, failed: Option<&MultiOp>) -> Option<Version> {
                 | MultiOp::Check { version, .. },
             ),
         ) => Some(*version),
-        _ => None,
-    }
-}
-
-/// The stat of the node that a reply shows, if it exists.
-pub(super) fn stat_in(reply: &Reply) -> Option<Stat> {
-    match reply {
-        Reply::Node(node, _) => Some(node.stat),
-        Reply::Children(children, _) => Some(children.stat),
-        Reply::Exists(stat, _) => *stat,
         _ => None,
     }
 }

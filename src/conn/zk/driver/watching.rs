@@ -8,15 +8,14 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 use tokio::sync::{Notify, oneshot};
 
-use super::replies::stat_in;
 use super::state::own_requests::RestoreStep;
 use super::{Driver, callback};
 use crate::conn::zk::client::{NodeEvent, PendingEvent, ServerReply, ServerWatch, TreeWatcher};
 use crate::conn::zk::queue::Job;
 use crate::conn::zk::watches::OneShotId;
 use crate::model::{
-    Error, ErrorKind, Event, EventKind, LeaveWatch, Loss, Moment, Op, Reply, Result, TreeSender,
-    TreeWatch, Watch, WatchKind, ZkPath,
+    Error, ErrorKind, Event, EventKind, LeaveWatch, Loss, Moment, Op, Reply, Result, Stat,
+    TreeSender, TreeWatch, Watch, WatchKind, ZkPath,
 };
 
 /// The consumer of the events of a recursive watch.
@@ -301,5 +300,15 @@ impl Driver {
             self.end_leases(&id.path, Loss::Deleted);
         }
         self.watches.fire(id, kind);
+    }
+}
+
+/// The stat of the node that a reply shows, if it exists.
+pub(super) fn stat_in(reply: &Reply) -> Option<Stat> {
+    match reply {
+        Reply::Node(node, _) => Some(node.stat),
+        Reply::Children(children, _) => Some(children.stat),
+        Reply::Exists(stat, _) => *stat,
+        _ => None,
     }
 }

@@ -6,7 +6,7 @@ use zkcells::internal::tree::scan_all;
 use zkcells::tree::{Entry, ScanOptions};
 use zkcells::{Conn, ConnExt as _, Error, Result, ZkPath};
 
-use super::OPERATION;
+use super::plan::OPERATION;
 
 /// How many ACLs are read or written at the same time. ZooKeeper cannot batch these requests.
 pub(super) const MAX_CONCURRENT_ACLS: usize = 1000;

@@ -27,11 +27,12 @@ use zkcells::tree::Entry;
 use zkcells::{Conn, Error, ErrorKind, MultiOp, Perms, Read, Result, Stat, Version, ZkPath};
 
 use super::acls::{MAX_CONCURRENT_ACLS, add_acls, read_acl};
+use super::plan::OPERATION;
 use super::progress::{
-    CellProgress, is_as_planned, is_half_created, is_in_place, is_large, is_result_of,
+    CellProgress, Supervisor, is_as_planned, is_half_created, is_in_place, is_large, is_result_of,
 };
 use super::send::{MAX_PIPELINED, Written, next_run, send_run};
-use super::{CellPlan, Edit, EditState, OPERATION, Page, PlanAge, RolloutEvent, Supervisor};
+use super::{CellPlan, Edit, EditState, Page, RolloutEvent};
 
 /// How often a cell is read and written again after lost replies.
 pub(super) const MAX_ROUNDS: usize = 4;
@@ -696,4 +697,16 @@ fn restored_top(edit: &Edit) -> Option<&Entry> {
 /// Whether the node of `edit` shows for good that the edit was applied. Servers delete containers and TTL nodes.
 fn is_lasting(edit: &Edit) -> bool {
     matches!(edit, Edit::Create(Entry { mode: None, .. }) | Edit::Set { .. } | Edit::Delete(_))
+}
+
+/// How long ago the nodes of a plan were read.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum PlanAge {
+    /// A user may have looked at the plan since, so its nodes are read again.
+    #[default]
+    Unknown,
+    /// While this process has made the plan, without a pause since. Its nodes are read again, but probably have their sizes.
+    Recent,
+    /// In the last round trip, so a plan that is one request is sent at once.
+    JustRead,
 }

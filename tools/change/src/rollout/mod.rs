@@ -121,11 +121,12 @@ mod unreverted;
 use std::collections::HashSet;
 use std::ops::Range;
 
-use futures::future::{self, BoxFuture, FutureExt as _};
+use futures::future::{self, FutureExt as _};
 use zkcells::internal::tree::TreePin;
 use zkcells::{Acl, Conn, Error, ErrorKind, Result};
 
 pub use self::acls::read_with_acl;
+pub use self::apply::PlanAge;
 use self::apply::WantedEdits;
 pub use self::edits::{Edits, Page};
 pub use self::plan::{CellPlan, Edit, Plan, cell_name};
@@ -138,15 +139,13 @@ pub use self::planning::{
 };
 use self::progress::CellProgress;
 pub(crate) use self::progress::is_placeholder;
-pub use self::progress::{EditState, RolloutEvent};
+pub use self::progress::{EditState, RolloutEvent, Supervisor};
 pub use self::reverse::{Reversal, Rollback};
 pub use self::reverts::Reverts;
 pub(crate) use self::send::{operations, send_ops};
 pub use self::unreverted::MAX_PROBLEMS;
 use self::unreverted::{Copies, UnrevertedNodes};
 use crate::openness::{is_open, reveals};
-
-const OPERATION: &str = "rollout";
 
 /// The options of [`Rollout::run`].
 #[derive(Clone, Debug, Default)]
@@ -161,39 +160,6 @@ pub struct RolloutOptions {
     pub is_undo: bool,
     /// Whether the delete of a node that is already gone is skipped. Default: it is a conflict.
     pub ignores_missing: bool,
-}
-
-/// How long ago the nodes of a plan were read.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum PlanAge {
-    /// A user may have looked at the plan since, so its nodes are read again.
-    #[default]
-    Unknown,
-    /// While this process has made the plan, without a pause since. Its nodes are read again, but probably have their sizes.
-    Recent,
-    /// In the last round trip, so a plan that is one request is sent at once.
-    JustRead,
-}
-
-/// Keeps the journal of a rollout, and decides whether it continues.
-pub trait Supervisor: Send + Sync {
-    /// Stores an event, so that another process can [replay](Rollout::replay) it. A rollback works without any of them.
-    fn record(&self, _event: &RolloutEvent) {}
-
-    /// Is called after each wave has been written, including the last. It gets that wave, the next wave, and the
-    /// number of cells in all later waves.
-    ///
-    /// # Errors
-    ///
-    /// An error makes the rollout roll back all its writes.
-    fn check<'a>(
-        &'a self,
-        _wave: &'a [CellPlan],
-        _next: &'a [CellPlan],
-        _left: usize,
-    ) -> BoxFuture<'a, Result<()>> {
-        future::ok(()).boxed()
-    }
 }
 
 /// A [`Supervisor`] without a journal and without checks.

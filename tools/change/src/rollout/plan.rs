@@ -14,7 +14,9 @@ use zkcells::tree::{Entry, Versions};
 use zkcells::{Acl, Cells, CreateOptions, Error, ErrorKind, Mode, MultiOp, Result, Stat, ZkPath};
 use zkcells_data::sources::hidden_acl;
 
-use super::{Edits, OPERATION};
+use super::Edits;
+
+pub(super) const OPERATION: &str = "rollout";
 
 /// The most steps by which a rollback raises one counter. Each step is a write.
 const MAX_COUNTER_STEPS: u32 = 1_000_000;
@@ -594,4 +596,9 @@ impl FromIterator<Edit> for Plan {
         }
         plan
     }
+}
+
+/// Returns the [`key_of`] each ancestor of `path`.
+pub(super) fn ancestor_keys(path: &ZkPath) -> impl Iterator<Item = u64> + use<> {
+    std::iter::successors(path.parent(), ZkPath::parent).map(key_of)
 }

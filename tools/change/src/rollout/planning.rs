@@ -11,7 +11,8 @@ use zkcells::tree::{Entry, ScanOptions};
 use zkcells::{Conn, CreateOptions, Error, ErrorKind, Result, ZkPath};
 
 use super::acls::read_acls;
-use super::{Edit, EditKind, Edits, OPERATION, Plan};
+use super::plan::OPERATION;
+use super::{Edit, EditKind, Edits, Plan};
 
 /// Returns the edits that create the missing ancestors of `path`, and then `path` itself.
 ///

@@ -2,6 +2,8 @@
 
 use std::collections::HashSet;
 
+use futures::future;
+use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use zkcells::internal::MAX_REQUEST;
 use zkcells::internal::tree::TreePin;
@@ -11,7 +13,7 @@ use zkcells_wire::quota::STATS_NODE;
 
 use super::plan::key_of;
 use super::unreverted::UnrevertedNodes;
-use super::{CellPlan, Edit, Supervisor};
+use super::{CellPlan, Edit};
 use crate::fields::includes_changes;
 use crate::openness::admits_others;
 
@@ -354,4 +356,25 @@ pub(super) fn is_stored_acl(sent: &[Acl], shown: &[Acl]) -> bool {
     };
     sent.iter().all(|sent| shown.iter().any(|shown| stands_for(sent, shown)))
         && shown.iter().all(|shown| sent.iter().any(|sent| stands_for(sent, shown)))
+}
+
+/// Keeps the journal of a rollout, and decides whether it continues.
+pub trait Supervisor: Send + Sync {
+    /// Stores an event, so that another process can [replay](Rollout::replay) it. A rollback works without any of them.
+    fn record(&self, _event: &RolloutEvent) {}
+
+    /// Is called after each wave has been written, including the last. It gets that wave, the next wave, and the
+    /// number of cells in all later waves.
+    ///
+    /// # Errors
+    ///
+    /// An error makes the rollout roll back all its writes.
+    fn check<'a>(
+        &'a self,
+        _wave: &'a [CellPlan],
+        _next: &'a [CellPlan],
+        _left: usize,
+    ) -> BoxFuture<'a, Result<()>> {
+        future::ok(()).boxed()
+    }
 }

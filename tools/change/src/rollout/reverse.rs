@@ -22,17 +22,16 @@ use zkcells::{
 use zkcells_data::sources::hidden_acl;
 
 use super::acls::{add_acls, or_empty};
-use super::apply::{Detail, MAX_ROUNDS, WantedEdits};
-use super::plan::{after_create, after_set_acl, counter_too_high, key_of, unrestorable};
+use super::apply::{self, Detail, MAX_ROUNDS, PlanAge, WantedEdits};
+use super::plan::{OPERATION, after_create, after_set_acl, counter_too_high, key_of, unrestorable};
 use super::planning::missing_ancestors;
 use super::progress::{
-    CellProgress, has_data, is_half_created, is_large, is_placeholder, is_stored_acl,
+    CellProgress, Supervisor, has_data, is_half_created, is_large, is_placeholder, is_stored_acl,
 };
 use super::reverts::{Reverts, unfinished_nodes};
 use super::unreverted::{CHANGED, CHANGED_ACL, Copies, NEW_DATA, UnrevertedNodes, stays};
 use super::{
-    CellOutcome, CellPlan, CellReport, Edit, EditKind, EditState, Edits, OPERATION, Page, Plan,
-    PlanAge, RolloutEvent, Supervisor, apply,
+    CellOutcome, CellPlan, CellReport, Edit, EditKind, EditState, Edits, Page, Plan, RolloutEvent,
 };
 use crate::openness::{admits_others, is_for, is_open};
 

@@ -2,9 +2,9 @@
 
 use std::collections::HashSet;
 
-use zkcells::{Result, ZkPath};
+use zkcells::Result;
 
-use super::plan::key_of;
+use super::plan::{ancestor_keys, key_of};
 use super::progress::CellProgress;
 use super::{CellPlan, Edit, EditState, Rollout, RolloutEvent};
 
@@ -65,9 +65,4 @@ pub(super) fn unfinished_nodes<'a>(
         }
     }
     Ok(unfinished)
-}
-
-/// Returns the [`key_of`] each ancestor of `path`.
-pub(super) fn ancestor_keys(path: &ZkPath) -> impl Iterator<Item = u64> + use<> {
-    std::iter::successors(path.parent(), ZkPath::parent).map(key_of)
 }

@@ -18,8 +18,9 @@ use zkcells::{
 };
 
 use super::acls::{MAX_CONCURRENT_ACLS, read_with_acl};
+use super::plan::OPERATION;
 use super::progress::{is_half_created, is_stored_acl};
-use super::{Edit, EditKind, OPERATION};
+use super::{Edit, EditKind};
 use crate::batch::{SmallBatch, counter_step};
 
 /// How many transactions of one cell are sent without waiting for a reply.

@@ -11,7 +11,8 @@ use zkcells::{
     Acl, CreateOptions, Error, ErrorKind, Mode, MultiOp, Perms, Result, Stat, Version, ZkPath, null,
 };
 
-use super::{Edit, OPERATION};
+use super::Edit;
+use super::plan::OPERATION;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

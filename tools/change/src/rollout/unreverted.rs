@@ -7,8 +7,8 @@ use std::collections::{HashMap, HashSet};
 
 use zkcells::{Error, ErrorKind, ZkPath};
 
-use super::reverts::ancestor_keys;
-use super::{Edit, OPERATION, key_of};
+use super::plan::{OPERATION, ancestor_keys};
+use super::{Edit, key_of};
 use crate::openness::admits_others;
 
 /// How many of the nodes that stay in one cell are named, apart from the first error of each further kind.

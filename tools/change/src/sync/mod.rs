@@ -27,7 +27,7 @@ use zkcells_data::sources::{
     root_identity,
 };
 
-use self::probe::{Access, PlannedWrites, Prober};
+use self::probe::{Access, OPERATION, PlannedWrites, Prober};
 use crate::batch::COUNTER_STEP;
 use crate::new_acls::{AnonymousPerms, NewAcls};
 use crate::openness::{is_more_open, is_open, may_replace, reveals};
@@ -35,8 +35,6 @@ use crate::rollout::{
     Edit, MAX_PROBLEMS, Plan, Removal, acl_key, add_acls_to_deletes, after_create, after_set_acl,
     cell_name, conflicting_parent, is_placeholder, missing_ancestors, new_parent,
 };
-
-const OPERATION: &str = "sync";
 
 /// The options of [`plan_sync`].
 #[derive(Clone, Debug, Default)]

@@ -16,7 +16,8 @@ use zkcells::{
 };
 use zkcells_data::sources::{Source, Subtree, is_one_cell};
 
-use super::{OPERATION, SyncOptions};
+use super::SyncOptions;
+use super::probe::OPERATION;
 
 /// How many nodes a search reads at the same time.
 const MAX_CONCURRENT_READS: usize = 1000;

@@ -11,9 +11,10 @@ use zkcells::{
     ZkPath,
 };
 
-use super::OPERATION;
 use crate::batch::{COUNTER_STEP, counter_step};
 use crate::rollout::send_ops;
+
+pub(super) const OPERATION: &str = "sync";
 
 /// The most ACLs whose results are remembered.
 const MAX_ACLS: usize = 1000;

@@ -25,6 +25,7 @@ use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Read, TreeWatch, ZkPath};
 
 use super::base::scan_with_base;
 use super::format::Saved;
+use super::hidden_acls::makes_partial;
 use super::spool::Spool;
 use super::{Archive, select};
 use crate::sources::{
@@ -180,16 +181,6 @@ async fn are_same_trees(source: &dyn Source, roots: &[WatchedRoot]) -> Result<bo
         let is_same_node = now.czxid != 0 && now.czxid == before.czxid;
         is_same_node || now == *before
     }))
-}
-
-/// Whether the other roots are still read after this error of one root.
-pub fn makes_partial(err: &Error) -> bool {
-    err.is_unavailable() || err.kind() == ErrorKind::NoAuth || is_misconfigured_cell(err)
-}
-
-/// Whether `err` shows that the configuration does not lead to the nodes of its cell. Other cells may work.
-pub fn is_misconfigured_cell(err: &Error) -> bool {
-    matches!(err.kind(), ErrorKind::NoCellRoot | ErrorKind::UnknownCell | ErrorKind::Config)
 }
 
 impl<'a> Cut<'a> {

@@ -19,7 +19,6 @@ use zkcells_os::files;
 use zkcells_text::TextReader;
 use zkcells_wire::rules::MAX_TTL_MILLIS;
 
-use super::BackupOptions;
 use crate::decode::is_terminal_control;
 use crate::sources::{CaptureInfo, Consistency, Place, Source};
 
@@ -447,4 +446,66 @@ impl<R: io::Read> io::Read for Unpacked<R> {
 #[cfg(not(feature = "zstd"))]
 fn decompress<T>(_: T) -> io::Result<T> {
     Err(crate::no_zstd())
+}
+
+/// The options of [`backup`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct BackupOptions {
+    /// The encoding.
+    pub format: Format,
+    /// Whether ephemeral nodes are listed. Default: no.
+    pub ephemerals: bool,
+    /// Whether ACLs are left out. Default: no.
+    pub no_acl: bool,
+}
+
+/// The encoding of a backup. Readers detect it automatically.
+///
+/// # File format, version 2
+///
+/// A backup is UTF-8 text with one JSON object per line, by default in one zstd frame with a checksum. `zstd -dc` shows
+/// it:
+///
+/// ```json
+/// {"zkcells_backup":2,"roots":["/app"],"time":1798000001000,"zxids":[["/app",9]]}
+/// {"path":"/app","stat":[2,2,9,1798000000000,1798000000000,0,3,0,3]}
+/// {"path":"/app/logo","base64":"iVBORw==","stat":[3,3,3,1798000000100,1798000000100,0,0,0,0]}
+/// {"path":"/app/motd","data":"hello","acl":[["world","anyone",1]],"stat":[4,7,4,1798000000200,1798000000900,2,0,1,0]}
+/// {"path":"/app/private","unreadable":"permission denied"}
+/// {"end":4}
+/// ```
+///
+/// The last line counts the lines between the first and the last. A file without it is rejected. The first line has:
+///
+/// | key | meaning |
+/// |---|---|
+/// | `roots`, `excluded` | the saved subtrees, and the parts left out |
+/// | `time` | the start, in milliseconds since 1970 by the client's clock |
+/// | `places` | objects with a saved `path`, its `servers`, and its `server_path` including the chroot |
+/// | `ensembles` | the paths that are whole ensembles |
+/// | `zxids` or `inconsistent` | each cell's first root with the zxid of its cut, or why there is no cut |
+/// | `no_acl` | `true` if ACLs were not saved |
+///
+/// Each node follows its parent, and siblings are sorted by the bytes of their names.
+///
+/// | key | meaning | if it is missing |
+/// |---|---|---|
+/// | `path` | the whole path | |
+/// | `data` or `base64` | the data as text, or else in Base64 | null data |
+/// | `acl` | entries of scheme, id, and the sum of read 1, write 2, create 4, delete 8, admin 16 | all permissions for all clients |
+/// | `stat` | czxid, mzxid, pzxid, ctime, mtime, version, cversion, aversion and numChildren, as clients see them | all 0 |
+/// | `next` | in place of `stat`: the number of the next sequential child | 0 |
+/// | `owner` | the session of an ephemeral node; `0x8000000000000000` for a container of ClickHouse Keeper | persistent |
+/// | `container`, `ttl` | `true` for a container; the TTL in milliseconds | persistent, or unknown |
+/// | `unreadable` | why this subtree is missing | |
+///
+/// Unknown keys are errors, so after the first release a new key needs a new version.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
+pub enum Format {
+    /// Lines of JSON, compressed by zstd.
+    #[default]
+    Zstd,
+    /// Lines of JSON as plain text.
+    Jsonl,
 }

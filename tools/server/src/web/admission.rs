@@ -12,8 +12,8 @@ use futures::{StreamExt as _, stream};
 use tokio::sync::watch;
 use zkcells_test_server::internal::host_name;
 
-use super::failure;
 use super::listener::Addresses;
+use super::reply::failure;
 use super::site::Site;
 
 /// Who sent a request. [`check`] puts it into the extensions of each request that it admits.

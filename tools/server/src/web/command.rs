@@ -8,8 +8,9 @@ use serde_json::{Value, json};
 use zkcells::{ZkPath, wildcard};
 use zkcells_change::fields::{self, FieldEdit, MissingFields};
 
+use super::AppState;
+use super::reply::{Reply, error_reply, failure};
 use super::site::{CellsOption, Site};
-use super::{AppState, Reply, error_reply, failure};
 
 /// Linux limits one argument to 128 KiB.
 const MAX_COMMAND_BYTES: usize = 100_000;

@@ -27,10 +27,11 @@ use zkcells_change::fields::{FieldName, FieldValues, WHOLE_DATA, fields_of, is_j
 use zkcells_change::plans::{Secrets, one_line, one_line_of};
 
 use super::extract::{Params, Source};
+use super::reply::{Reply, error_reply, failure, sha256};
 use super::searches::{CellSearch, events_of_cells, respond_in_slot};
 use super::sources::HttpClient;
 use super::streams::cells_of;
-use super::{AppState, MAX_PATHS, Reply, error_reply, failure, sha256};
+use super::{AppState, MAX_PATHS};
 
 /// The most bytes of paths and distinct data in one comparison.
 const MAX_BYTES: usize = 32 << 20;

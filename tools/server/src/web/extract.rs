@@ -10,9 +10,10 @@ use base64::engine::general_purpose::STANDARD;
 use serde::de::DeserializeOwned;
 use zkcells::{Auth, Cells, ZkPath};
 
+use super::AppState;
 use super::admission::HttpUser;
+use super::reply::{Failure, error_reply, failure};
 use super::sources::{HttpClient, HttpSource};
-use super::{AppState, Failure, error_reply, failure};
 
 /// The header with a user's digest credentials: `user:password` in base64. `Authorization` has the gateway's login.
 const DIGEST_HEADER: &str = "zookeeper-digest";

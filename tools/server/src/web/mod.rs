@@ -18,6 +18,7 @@ mod monitor;
 pub(crate) mod monitoring;
 mod nodes;
 mod reads;
+mod reply;
 mod sampler;
 mod searches;
 pub(crate) mod site;
@@ -37,15 +38,11 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post, put};
 use axum::serve::ListenerExt as _;
-use axum::{Json, Router, middleware};
+use axum::{Router, middleware};
 use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::net::TcpListener;
-use zkcells::{Error, ErrorKind};
-use zkcells_change::new_acls;
 use zkcells_test_server::internal::{AllowedHosts, Service, check_host};
 
 use self::site::Site;
@@ -100,11 +97,6 @@ struct AppState {
     streams: Arc<Slots>,
     searches: Arc<Slots>,
 }
-
-/// An error status with the body `{"error": "…"}`.
-type Failure = (StatusCode, Json<Value>);
-
-type Reply<T> = Result<T, Failure>;
 
 /// Serves `routes` for as long as the gateway exists.
 pub(crate) async fn serve(listener: TcpListener, site: Arc<Site>, routes: Router, kind: Service) {
@@ -179,65 +171,12 @@ fn file(kind: &str, text: &'static str) -> impl IntoResponse + use<> {
     (headers, text)
 }
 
-fn failure(status: StatusCode, why: impl ToString) -> Failure {
-    (status, Json(json!({ "error": why.to_string() })))
-}
-
-fn error_reply(err: &Error) -> Failure {
-    let status = match err.kind() {
-        ErrorKind::NoNode | ErrorKind::UnknownCell => StatusCode::NOT_FOUND,
-        ErrorKind::NoAuth => StatusCode::FORBIDDEN,
-        ErrorKind::NodeExists | ErrorKind::BadVersion | ErrorKind::NotEmpty => StatusCode::CONFLICT,
-        ErrorKind::BadPath
-        | ErrorKind::BadPattern
-        | ErrorKind::BadArguments
-        | ErrorKind::BadData
-        | ErrorKind::InvalidAcl
-        | ErrorKind::NoChildrenForEphemerals => StatusCode::BAD_REQUEST,
-        ErrorKind::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
-        _ => StatusCode::SERVICE_UNAVAILABLE,
-    };
-    failure(status, describe(err))
-}
-
-/// Returns the text of `err` without advice about the gateway's configuration, which its users cannot see.
-fn describe(err: &Error) -> String {
-    match err.kind() {
-        // The detail says what has become of the nodes.
-        _ if err.may_have_applied() => err.to_string(),
-        _ if let Some(why) = err.detail().and_then(|why| why.strip_suffix(new_acls::ADVICE)) => {
-            err.clone().with_detail(format!("{why}run zk create --acl in a terminal")).to_string()
-        }
-        ErrorKind::UnknownCell if err.path().split('/').nth(2) == Some("local") => {
-            err.clone().with_detail("this gateway does not know its local cell").to_string()
-        }
-        ErrorKind::UnknownCell | ErrorKind::NoCellRoot | ErrorKind::NoAuth | ErrorKind::Config => {
-            Error::new(err.op(), err.path(), err.kind()).to_string()
-        }
-        _ => err.to_string(),
-    }
-}
-
 impl AppState {
     fn new(site: Arc<Site>, metrics: Metrics) -> Self {
         let streams = Slots::new("streams", MAX_STREAMS);
         let searches = Slots::new("searches", MAX_SEARCHES);
         AppState { site, metrics, streams, searches }
     }
-}
-
-/// The data of a node: `data` if it is text, otherwise `data_base64`.
-fn data(bytes: &Bytes) -> (&'static str, String) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => ("data", text.to_string()),
-        Err(_) => ("data_base64", STANDARD.encode(bytes)),
-    }
-}
-
-/// Returns the hash of `bytes` in hexadecimal.
-fn sha256(bytes: &[u8]) -> String {
-    let hash = ring::digest::digest(&ring::digest::SHA256, bytes);
-    hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// The query parameters of `GET /readyz`. A misspelled one must not turn the check of a cell into a weaker check.

@@ -14,7 +14,8 @@ use zkcells_data::inspect::item::Item;
 use zkcells_data::inspect::who::{self, Finding, WhoReport, shards_item};
 
 use super::extract::{NodePath, Params, Source};
-use super::{AppState, MAX_PATHS, Reply, describe, error_reply, failure, reads};
+use super::reply::{Reply, describe, error_reply, failure};
+use super::{AppState, MAX_PATHS, reads};
 
 /// The maximum number of characters of decoded data in a reply.
 const MAX_TEXT: usize = 2 << 20;

@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use zkcells::{CachedConn, CachedReply, Cells, Error, Node, Read, ReadReply, ZkPath};
 
-use super::{data, describe};
+use super::reply::{data, describe};
 
 /// The maximum size of a reply to `POST /v1/get`.
 pub(super) const MAX_REPLY_BYTES: usize = 16 << 20;

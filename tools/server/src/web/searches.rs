@@ -25,10 +25,11 @@ use zkcells_data::decode::Compression;
 use zkcells_data::inspect::who::WhoReport;
 
 use super::extract::{Params, Source};
+use super::reply::{Reply, describe, error_reply, sha256};
 use super::slots::Slot;
 use super::sources::HttpClient;
 use super::streams::{cells_of, respond};
-use super::{AppState, MAX_PATHS, Reply, describe, error_reply, nodes, sha256};
+use super::{AppState, MAX_PATHS, nodes};
 
 /// How often a scan reports the number of nodes that it has read.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use axum::http::StatusCode;
 use parking_lot::Mutex;
 
+use super::reply::{Reply, failure};
 use super::sources::HttpClient;
-use super::{Reply, failure};
 
 pub(super) struct Slots {
     what: &'static str,

@@ -117,7 +117,10 @@ impl HttpSources {
         cells: Cells,
         (cache, cached_bytes): (&CacheOptions, &Arc<AtomicU64>),
     ) -> Option<Arc<HttpSource>> {
-        let key = settings.auth.as_ref().map(|auth| super::sha256(auth.secret.expose().as_bytes()));
+        let key = settings
+            .auth
+            .as_ref()
+            .map(|auth| super::reply::sha256(auth.secret.expose().as_bytes()));
         let mut all = self.0.lock();
         let withheld = settings.withheld.names();
         all.retain(|_, it| it.withheld == withheld);

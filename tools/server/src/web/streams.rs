@@ -23,9 +23,10 @@ use zkcells::{CellName, Cells, ZkPath, wildcard};
 use super::admission::HttpUser;
 use super::extract::{Params, Source};
 use super::listable::Unlistable;
+use super::reply::{Reply, error_reply, failure};
 use super::slots::Slot;
 use super::sources::{HttpClient, HttpSource};
-use super::{AppState, Reply, cells, error_reply, failure};
+use super::{AppState, cells};
 
 /// Changed paths are sent together if they come within this time.
 const BATCH_WINDOW: Duration = Duration::from_millis(100);

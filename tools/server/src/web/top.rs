@@ -11,9 +11,10 @@ use serde::Deserialize;
 use tokio::time::timeout;
 use zkcells::{Cells, Conn, ZkPath};
 
+use super::AppState;
 use super::extract::{Params, Source};
 use super::listable::Unlistable;
-use super::{AppState, Reply, failure};
+use super::reply::{Reply, failure};
 use crate::top::{TopOrder, TopReport, TopRow};
 
 /// How long a report waits for the permissions in a cell. It is needed most when a cell does not respond.

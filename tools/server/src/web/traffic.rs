@@ -6,8 +6,9 @@ use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::AppState;
 use super::extract::Params;
-use super::{AppState, Reply, failure};
+use super::reply::{Reply, failure};
 use crate::top::{TopOrder, busiest_clients};
 
 /// The number of rows in each list.

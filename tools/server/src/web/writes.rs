@@ -6,11 +6,12 @@ use axum::{Extension, Json};
 use bytes::Bytes;
 use serde_json::{Value, json};
 
+use super::AppState;
 use super::admission::HttpUser;
 use super::extract::{NodePath, Params, Source};
 use super::journal::{self, Write, Written};
+use super::reply::{Reply, error_reply, failure};
 use super::writer::{Expected, Writer};
-use super::{AppState, Reply, error_reply, failure};
 
 /// Sets the data of a node; without a version, creates it.
 pub(super) async fn put(

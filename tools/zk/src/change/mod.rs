@@ -34,7 +34,8 @@ use zkcells_change::journal::Schedule;
 use zkcells_change::rollout::Edit;
 
 pub(crate) use self::new_nodes::NewAclArgs;
-pub(crate) use self::planner::{ChangeKind, Found, Parents, Planner};
+pub(crate) use self::new_parents::Parents;
+pub(crate) use self::planner::{ChangeKind, Found, Planner};
 use crate::input::args::SecretArgs;
 
 const HEADING: &str = "Plans and rollouts";

@@ -8,7 +8,6 @@ use zkcells::{Acl, Conn, Error, ErrorKind, ZkPath};
 use zkcells_change::new_acls::{AnonymousPerms, NewAcls};
 use zkcells_change::rollout::{Edit, Plan};
 
-use super::planner::Parents;
 use crate::term::names::with_parent_hint;
 
 /// The missing ancestors of the nodes of one change.
@@ -86,4 +85,13 @@ impl NewParents {
         };
         Ok(above.model(acl).to_vec())
     }
+}
+
+/// What becomes of the missing parents of a new node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Parents {
+    Created,
+    Required,
+    /// The change creates no node, so parents are not read.
+    Irrelevant,
 }

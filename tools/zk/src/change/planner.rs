@@ -26,15 +26,15 @@ use super::PlanArgs;
 use super::canaries::{self, Unchanged};
 use super::draft::Draft;
 use super::identity::{self, Pins};
-use super::new_parents::NewParents;
+use super::new_parents::{NewParents, Parents};
 use super::report::View;
 use super::targets::{Matches, cell_of, has_cell_wildcard};
 use super::terminal::{self, Approved, Executed};
 use crate::context::Context;
 use crate::copy_advice::name_source;
 use crate::exit::{PARTIAL, Stop};
-use crate::input::args::PathArgs;
 use crate::input::data_reader::DataReader;
+use crate::input::target::PathArgs;
 use crate::input::{address, target};
 use crate::term::output::print_message;
 use crate::term::progress::Progress;
@@ -63,15 +63,6 @@ pub(crate) enum Found {
 /// Returns the edit for a path, given its position and what is there.
 pub(crate) type EditOf<'a> =
     dyn FnMut(usize, &ZkPath, Found) -> Result<Option<Edit>, Error> + Send + 'a;
-
-/// What becomes of the missing parents of a new node.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Parents {
-    Created,
-    Required,
-    /// The change creates no node, so parents are not read.
-    Irrelevant,
-}
 
 impl Parents {
     pub(crate) fn created_if(flag: bool) -> Self {

@@ -20,11 +20,11 @@ use crate::change::guards::zxids_text;
 use crate::change::targets::cell_of;
 use crate::context::Context;
 use crate::exit::{FAILED, Stop};
-use crate::input::args::PathArgs;
 use crate::input::last_archive::{Histories, LastArchive, NewArchive};
 use crate::input::location::{Location, resolve_local};
 use crate::input::new_file::NewFile;
 use crate::input::target;
+use crate::input::target::PathArgs;
 use crate::term::output::print_message;
 use crate::term::progress::Progress;
 

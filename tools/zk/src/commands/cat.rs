@@ -5,9 +5,9 @@ use zkcells_data::inspect::item::Item;
 
 use crate::context::Context;
 use crate::exit::Stop;
-use crate::input::args::PathArgs;
 use crate::input::data_reader::DataReader;
 use crate::input::target;
+use crate::input::target::PathArgs;
 use crate::term::names::display_name;
 
 /// The arguments of `zk cat`.

@@ -15,9 +15,9 @@ use zkcells_server::Gateway;
 
 use crate::context::Context;
 use crate::exit::{FAILED, PARTIAL, Stop};
-use crate::input::args::PathArgs;
 use crate::input::ensembles::{ProbeArgs, cells_named, check_names, target_of, unusable_report};
 use crate::input::target;
+use crate::input::target::PathArgs;
 use crate::term::describe::{counted, printable};
 use crate::term::health::{item, print_findings, print_unchecked, print_verdict};
 use crate::term::names::{display_name, shell_quoted};

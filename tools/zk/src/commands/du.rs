@@ -9,8 +9,8 @@ use zkcells_data::inspect::item::Item;
 
 use crate::context::Context;
 use crate::exit::Stop;
-use crate::input::args::PathArgs;
 use crate::input::search::{SubtreeSearch, Visit, Wanted};
+use crate::input::target::PathArgs;
 use crate::term::names::display_name;
 use crate::term::output::{Colour, Output};
 

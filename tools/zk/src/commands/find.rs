@@ -11,9 +11,9 @@ use zkcells_data::inspect::item::Item;
 
 use crate::context::Context;
 use crate::exit::Stop;
-use crate::input::args::PathArgs;
 use crate::input::search::{SubtreeSearch, Visit, Wanted, compile_regex, searchable, usage_error};
 use crate::input::target;
+use crate::input::target::PathArgs;
 use crate::term::describe::{coloured, long_line};
 use crate::term::names::display_name;
 

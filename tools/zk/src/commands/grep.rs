@@ -9,8 +9,9 @@ use zkcells_data::inspect::item::Item;
 
 use crate::context::Context;
 use crate::exit::{NOT_ACQUIRED, Stop};
-use crate::input::args::{AlwaysRecursive, PathArgs};
+use crate::input::args::AlwaysRecursive;
 use crate::input::search::{SubtreeSearch, Visit, Wanted, compile_regex, searchable};
+use crate::input::target::PathArgs;
 use crate::term::names::display_name;
 use crate::term::output::{Colour, Output};
 

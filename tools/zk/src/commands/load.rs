@@ -16,8 +16,8 @@ use crate::change::NewAclArgs;
 use crate::change::new_nodes::DefaultAclConn;
 use crate::context::{Context, Missing};
 use crate::exit::{FAILED, Stop};
-use crate::input::args::PathArgs;
 use crate::input::target;
+use crate::input::target::PathArgs;
 use crate::term::output::table_with_header;
 
 /// The upper bound of the latency histogram: one hour. Longer latencies are recorded as this value.

@@ -11,11 +11,10 @@ use zkcells_data::inspect::item::Item;
 
 use crate::context::Context;
 use crate::exit::Stop;
-use crate::input::args::PathArgs;
 use crate::input::data_reader::DataReader;
 use crate::input::descendants::Descendants;
 use crate::input::target;
-use crate::input::target::NodeTarget;
+use crate::input::target::{NodeTarget, PathArgs};
 use crate::term::describe::{coloured, long_line, missing_line, preview};
 use crate::term::names::display_name;
 use crate::term::observed::with_listing_progress;

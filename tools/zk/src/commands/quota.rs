@@ -25,8 +25,7 @@ use crate::change::routes::{Route, Routes};
 use crate::change::{ChangeKind, PlanArgs, Planner};
 use crate::context::Context;
 use crate::exit::Stop;
-use crate::input::args::PathArgs;
-use crate::input::target::{self, NodeTarget};
+use crate::input::target::{self, NodeTarget, PathArgs};
 use crate::term::names::display_name;
 use crate::term::output::{print_message, table};
 

@@ -13,8 +13,7 @@ use zkcells_change::rollout::{Edit, Plan, plan_removal, read_with_acl};
 use crate::change::{ChangeKind, PlanArgs, Planner};
 use crate::context::Context;
 use crate::exit::Stop;
-use crate::input::args::PathArgs;
-use crate::input::target::{self, NodeTarget};
+use crate::input::target::{self, NodeTarget, PathArgs};
 use crate::term::observed::with_listing_progress;
 use crate::term::prompt;
 

@@ -7,8 +7,8 @@ use zkcells_data::inspect::item::Item;
 
 use crate::context::Context;
 use crate::exit::Stop;
-use crate::input::args::PathArgs;
 use crate::input::target;
+use crate::input::target::PathArgs;
 use crate::term::describe::time;
 use crate::term::names::display_name;
 

@@ -15,8 +15,8 @@ use zkcells_data::inspect::who::{
 
 use crate::context::Context;
 use crate::exit::Stop;
-use crate::input::args::PathArgs;
 use crate::input::target;
+use crate::input::target::PathArgs;
 use crate::term::describe::{counted, owner_columns, owner_text, printable, short_text, since};
 use crate::term::names::{display_name, shell_quoted};
 use crate::term::output::{Output, print_message, table_with_header};

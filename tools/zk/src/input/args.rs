@@ -7,17 +7,6 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use zkcells::recipes::{Layout, Wait};
 use zkcells_change::plans::Secrets;
 
-/// The nodes that a subcommand reads or deletes.
-#[derive(Debug, clap::Args)]
-pub(crate) struct PathArgs {
-    /// Ignore missing nodes
-    #[arg(short = 'f')]
-    pub(crate) force: bool,
-    /// Node paths; wildcards are allowed
-    #[arg(required = true, value_name = "PATH")]
-    pub(crate) paths: Vec<String>,
-}
-
 /// Accepts `-r` and `-R` in subcommands that are always recursive, since their Unix namesakes take them.
 #[derive(Debug, clap::Args)]
 pub(crate) struct AlwaysRecursive {

@@ -10,9 +10,8 @@ use zkcells::tree::{Entry, ScanOptions};
 use zkcells::{Conn, Error, ErrorKind, ZkPath};
 use zkcells_data::decode::{Compression, Decoded, MAX_UNPACKED};
 
-use super::args::PathArgs;
 use super::target;
-use super::target::NodeTarget;
+use super::target::{NodeTarget, PathArgs};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::term::progress::Progress;

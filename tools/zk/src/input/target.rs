@@ -10,7 +10,6 @@ use futures::stream::StreamExt as _;
 use zkcells::wildcard::{IntoPattern as _, Pattern};
 use zkcells::{Conn, Error, ErrorKind, Failed, ZkPath};
 
-use super::args::PathArgs;
 use crate::context::{Context, Missing};
 use crate::term::describe::printable;
 use crate::term::names;
@@ -244,6 +243,17 @@ fn nothing_matches(pattern: &Pattern) -> &'static str {
     } else {
         "nothing matches"
     }
+}
+
+/// The nodes that a subcommand reads or deletes.
+#[derive(Debug, clap::Args)]
+pub(crate) struct PathArgs {
+    /// Ignore missing nodes
+    #[arg(short = 'f')]
+    pub(crate) force: bool,
+    /// Node paths; wildcards are allowed
+    #[arg(required = true, value_name = "PATH")]
+    pub(crate) paths: Vec<String>,
 }
 
 #[cfg(test)]
