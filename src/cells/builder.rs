@@ -16,9 +16,10 @@ use super::address::Address;
 use super::config::OtherCell;
 use super::embedded::Embedded;
 use super::environment::{Environment, read_bounded};
-use super::file::{FileContext, FileEntries, check_global_keys, check_max_request, check_timeout};
+use super::file::{FileContext, FileEntries, check_global_keys};
 use super::json::ConfigValue;
 use super::local::Local;
+use super::settings::{check_max_request, check_timeout, merge};
 use super::{CellConfig, CellTable, Cells};
 
 pub(super) const FILE_VARIABLE: &str = "ZK_CLIENT_CONFIG";
@@ -220,16 +221,8 @@ impl CellsBuilder {
         let options = &self.options;
         CellConfig {
             name,
-            session_timeout: options.session_timeout.or(entry.session_timeout),
+            session: merge(entry.session, options),
             acl: options.acl.clone().or(entry.acl),
-            max_request: options.max_request.or(entry.max_request),
-            give_up_after: options.give_up_after,
-            null_data: options.null_data,
-            // A required tunnel wins over a direct connection, and both win over the default.
-            tunnel: options.tunnel.max(entry.tunnel),
-            allow_read_only: options.allow_read_only || entry.allow_read_only,
-            follow_members: options.follows_members || entry.follow_members,
-            local_sessions: options.may_have_local_sessions && entry.local_sessions,
             gateway_port: None,
             embedded: embedded.clone(),
             auth: [&entry.auth[..], &options.auth].concat(),

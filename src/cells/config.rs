@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::Address;
 use super::embedded::Embedded;
+use crate::conn::options::SessionOptions;
 use crate::model::{
     Acl, Auth, CellName, Error, ErrorKind, Rebase, Result, StorePassword, Tls, ZkPath,
 };
@@ -25,26 +26,8 @@ pub struct CellConfig {
     pub tls: Option<Tls>,
     /// The ACL for nodes that are created without an explicit ACL; `None` is the open ACL.
     pub acl: Option<Vec<Acl>>,
-    /// The session timeout to request. `None` uses the default of the connection.
-    pub session_timeout: Option<Duration>,
-    /// The `jute.maxbuffer` of its servers in bytes, if it is not the default. It limits the size of
-    /// requests and of nodes.
-    pub max_request: Option<usize>,
-    /// Whether sessions distinguish [null data](crate::null) from empty data.
-    pub null_data: bool,
-    /// Whether sessions [require a tunnel](crate::SessionOptions::with_tunnel) or go without one, if that is set.
-    pub tunnel: Option<bool>,
-    /// Whether sessions may [read from servers in read-only mode](crate::SessionOptions::with_read_only_allowed).
-    pub allow_read_only: bool,
-    /// Whether sessions [follow changes of the members](crate::SessionOptions::with_members_followed).
-    pub follow_members: bool,
-    /// Whether the servers may have [local sessions](crate::SessionOptions::assume_no_local_sessions).
-    pub local_sessions: bool,
-    /// Whether sessions [merge reads](crate::ZkConn#merged-and-bulk-reads).
-    pub merge_reads: bool,
-    /// The [bound for bulk reads](crate::ZkConn#merged-and-bulk-reads) in bytes; `None` is the default.
-    pub max_read_bytes: Option<usize>,
-    pub(crate) give_up_after: Option<Duration>,
+    /// Its other settings. [`session_options`](Self::session_options) adds the three above.
+    pub session: SessionOptions,
     /// Whether `address` is the cell's read server, and not its ensemble.
     pub(crate) is_read_server: bool,
     /// Only the entries of the file have it. `Cells::cell` leaves it out, so that a new port closes no connection.
@@ -82,16 +65,7 @@ impl CellConfig {
             auth: Vec::new(),
             tls: None,
             acl: None,
-            session_timeout: None,
-            max_request: None,
-            null_data: false,
-            tunnel: None,
-            allow_read_only: false,
-            follow_members: false,
-            local_sessions: true,
-            merge_reads: true,
-            max_read_bytes: None,
-            give_up_after: None,
+            session: SessionOptions::default(),
             is_read_server: false,
             gateway_port: None,
             unreadable_auth: None,
@@ -99,6 +73,31 @@ impl CellConfig {
             same_address: OtherCell(None),
             embedded: Embedded::default(),
         }
+    }
+
+    /// The session timeout to request. `None` uses the default of the connection.
+    pub fn session_timeout(&self) -> Option<Duration> {
+        self.session.session_timeout
+    }
+
+    /// The `jute.maxbuffer` of its servers in bytes, if it is not the default.
+    pub fn max_request(&self) -> Option<usize> {
+        self.session.max_request
+    }
+
+    /// Whether sessions [follow changes of the members](SessionOptions::with_members_followed).
+    pub fn follows_members(&self) -> bool {
+        self.session.follows_members
+    }
+
+    /// Keeps its sessions on the servers of `address`.
+    pub fn ignore_members(&mut self) {
+        self.session.follows_members = false;
+    }
+
+    /// Makes its sessions send each read as a request of its own.
+    pub fn stop_merging_reads(&mut self) {
+        self.session.merges_reads = false;
     }
 
     /// Returns why a secret of this cell could not be read; `None` if all were read.

@@ -1,9 +1,7 @@
 //! Parses and validates the JSON configuration file. The module `cells` documents the format.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use crate::model::{
     Acl, Auth, CellName, Perms, Result, Secret, StorePassword, Tls, ZkPath, without_password,
@@ -13,6 +11,7 @@ use super::address::{self, Address};
 use super::config::path_of;
 use super::environment::{Environment, LOCAL_CELL_VARIABLE};
 use super::json::ConfigValue;
+use super::settings::SETTINGS;
 use super::{CellConfig, properties, secret};
 
 /// The settings in a configuration file.
@@ -27,7 +26,6 @@ pub(super) struct FileEntries {
 // What was expected, for error messages.
 const EXPECTED_CELL: &str =
     "expected \"host:port,host:port\" or {\"addrs\": \"host:port,host:port\", …}";
-const EXPECTED_FIELDS: &str = "expected addrs, root, auth, tls, acl, session_timeout, max_request, max_read_bytes, merge_reads, local_sessions, allow_read_only, follow_members, tunnel or gateway_port";
 const EXPECTED_AUTH: &str = "expected {\"scheme\": \"digest\", \"file\": \"path\"} or \
                     {\"scheme\": \"digest\", \"env\": \"VARIABLE\"}";
 
@@ -35,9 +33,6 @@ const EXPECTED_ACL: &str =
     "expected \"world\", \"creator\" or a list such as [\"auth::cdrwa\", \"world:anyone:r\"]";
 const EXPECTED_TLS: &str = "expected true, or an object with ca, cert, key, password, \
     ca_password, server_name and properties, each optional";
-
-/// The longest session timeout. ZooKeeper's protocol has 31 bits for milliseconds.
-pub(crate) const MAX_SESSION_TIMEOUT: Duration = Duration::from_millis(i32::MAX as u64);
 
 /// Where to find the files and variables that a configuration names.
 pub(super) struct FileContext<'a> {
@@ -279,14 +274,6 @@ fn read_cell(
                     format!("root: found {text:?}, but {why}; expected a path such as \"/app\"")
                 })?);
             }
-            "session_timeout" => {
-                let text = read_string("session_timeout", value, "a duration such as \"15s\"")?;
-                cell.session_timeout = Some(parse_timeout(&text)?);
-            }
-            "max_request" => {
-                let bytes = read_size(&value).ok_or_else(|| bad_max_request(value.describe()))?;
-                cell.max_request = Some(check_max_request(bytes)?);
-            }
             "auth" => {
                 let ConfigValue::Array(items) = value else {
                     return Err(format!(
@@ -304,18 +291,6 @@ fn read_cell(
                     }
                 }
             }
-            "allow_read_only" => cell.allow_read_only = read_bool(&key, &value)?,
-            "follow_members" => cell.follow_members = read_bool(&key, &value)?,
-            "local_sessions" => cell.local_sessions = read_bool(&key, &value)?,
-            "merge_reads" => cell.merge_reads = read_bool(&key, &value)?,
-            "tunnel" => cell.tunnel = Some(read_bool(&key, &value)?),
-            "max_read_bytes" => {
-                let found = value.describe();
-                let why = format!(
-                    "max_read_bytes: found {found}; expected a number of bytes, or a size such as \"64M\""
-                );
-                cell.max_read_bytes = Some(read_size(&value).ok_or(why)?);
-            }
             "gateway_port" => {
                 let found = value.describe();
                 let why = format!("gateway_port: found {found}; expected a number from 1 to 65535");
@@ -329,19 +304,19 @@ fn read_cell(
                 Loaded::Unreadable(why) => cell.unreadable_tls = Some(why),
             },
             other => {
-                return Err(format!("unknown key \"{}\"; {EXPECTED_FIELDS}", display_key(other)));
+                let Some(setting) = SETTINGS.iter().find(|it| it.0 == other) else {
+                    let keys = Vec::from_iter(SETTINGS.iter().map(|it| it.0)).join(", ");
+                    return Err(format!(
+                        "unknown key \"{}\"; expected addrs, root, auth, tls, acl, {keys} or gateway_port",
+                        display_key(other)
+                    ));
+                };
+                setting.read(&mut cell.session, &value)?;
             }
         }
     }
     let address = address.ok_or_else(|| format!("addrs is missing; {EXPECTED_CELL}"))?;
     Ok(CellConfig { address, ..cell })
-}
-
-fn read_size(value: &ConfigValue) -> Option<usize> {
-    match value {
-        ConfigValue::Number(text) | ConfigValue::Text(text) => zkcells_text::parse_size(text).ok(),
-        _ => None,
-    }
 }
 
 fn read_acl(value: ConfigValue) -> Result<Vec<Acl>, String> {
@@ -432,50 +407,11 @@ fn read_password(
     }
 }
 
-fn read_bool(name: &str, value: &ConfigValue) -> Result<bool, String> {
-    match value {
-        ConfigValue::Bool(is_set) => Ok(*is_set),
-        other => Err(format!("{name}: found {}; expected true or false", other.describe())),
-    }
-}
-
 fn read_string(name: &str, value: ConfigValue, expected: &str) -> Result<String, String> {
     match value {
         ConfigValue::Text(text) => Ok(text),
         other => Err(format!("{name}: found {}; expected {expected}", other.describe())),
     }
-}
-
-pub(super) fn parse_timeout(text: &str) -> Result<Duration, String> {
-    let expected = "expected a duration such as \"15s\" or \"500ms\"";
-    match zkcells_text::parse_duration(text) {
-        Ok(timeout) => check_timeout(timeout),
-        Err(err) => Err(format!("session_timeout: found {text:?} ({err}); {expected}")),
-    }
-}
-
-/// Checks that servers can grant the session timeout `timeout`.
-pub(crate) fn check_timeout(timeout: Duration) -> Result<Duration, String> {
-    if timeout < Duration::from_millis(1) || timeout > MAX_SESSION_TIMEOUT {
-        return Err(format!(
-            "session_timeout: found {}; expected between 1ms and 24days",
-            humantime::format_duration(timeout)
-        ));
-    }
-    Ok(timeout)
-}
-
-/// Checks that servers can have `bytes` as their `jute.maxbuffer`.
-pub(super) fn check_max_request(bytes: usize) -> Result<usize, String> {
-    let possible = 16 * 1024..=i32::MAX as usize;
-    possible.contains(&bytes).then_some(bytes).ok_or_else(|| bad_max_request(bytes))
-}
-
-fn bad_max_request(found: impl fmt::Display) -> String {
-    format!(
-        "max_request: found {found}; expected the jute.maxbuffer of the servers in bytes, such as \
-         4194304"
-    )
 }
 
 fn read_auth(item: ConfigValue, context: &FileContext<'_>) -> Result<Loaded<Auth>, String> {

@@ -84,6 +84,7 @@ mod missing;
 pub(crate) mod missing_root;
 pub(crate) mod properties;
 mod secret;
+pub(crate) mod settings;
 pub(crate) mod subprocess;
 #[cfg(test)]
 mod tests;
@@ -103,9 +104,9 @@ use crate::model::{Auth, CellName, Error, ErrorKind, Result, Tls, ZkPath};
 use builder::{FileStamps, config_error};
 pub(crate) use config::CellConfig;
 use embedded::Embedded;
-pub(crate) use file::{MAX_SESSION_TIMEOUT, check_timeout};
 use local::Local;
 pub(crate) use missing_root::TopLevel;
+pub(crate) use settings::{MAX_SESSION_TIMEOUT, check_timeout};
 
 /// A snapshot of the configuration: the known cells, their addresses and settings.
 ///

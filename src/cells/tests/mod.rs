@@ -120,8 +120,8 @@ fn an_object_has_more_settings() {
     assert_eq!(nyc.name, cell("nyc"));
     assert_eq!(nyc.address, Address::Zk("db1:2181,db2:2182/chroot".parse().unwrap()));
     assert_eq!(nyc.root, Some(path("/app")));
-    assert_eq!(nyc.session_timeout, Some(Duration::from_millis(60_500)));
-    assert_eq!(nyc.max_request, Some(4 << 20));
+    assert_eq!(nyc.session_timeout(), Some(Duration::from_millis(60_500)));
+    assert_eq!(nyc.max_request(), Some(4 << 20));
     let secrets: Vec<_> = nyc.auth.iter().map(|auth| auth.secret.expose()).collect();
     assert_eq!(secrets, ["app:one", "app:two"]);
     assert!(!format!("{cells:?} {nyc:?}").contains("app:"));
@@ -228,7 +228,7 @@ fn a_child_process_gets_the_settings() {
     );
     assert!(child.env.contains(&("ZK_CLIENT_CONFIG".into(), file.to_str().unwrap().into())));
     assert_eq!(
-        cells.cell(&cell("nyc")).unwrap().session_timeout,
+        cells.cell(&cell("nyc")).unwrap().session_timeout(),
         Some(Duration::from_millis(1500))
     );
 }

@@ -119,23 +119,15 @@ impl CellConfig {
     /// Returns the options of the cell's sessions. For `give_up_after`, see [`SessionOptions::with_give_up_after`].
     pub fn session_options(&self, give_up_after: Option<Duration>) -> SessionOptions {
         let suffix = if self.is_read_server { ":_zkocc" } else { "" };
-        let options = SessionOptions::default().with_label(format!("{}{suffix}", self.name));
-        let options = self.auth.iter().cloned().fold(options, SessionOptions::with_auth);
         SessionOptions {
-            session_timeout: self.session_timeout.or(Some(SessionOptions::TIMEOUT)),
-            max_request: self.max_request,
-            give_up_after: give_up_after.or(self.give_up_after),
+            label: Some(format!("{}{suffix}", self.name)),
+            session_timeout: Some(self.session.timeout()),
+            give_up_after: give_up_after.or(self.session.give_up_after),
+            auth: self.auth.clone(),
             tls: self.tls.clone(),
-            null_data: self.null_data,
-            tunnel: self.tunnel,
-            allow_read_only: self.allow_read_only,
-            follows_members: self.follow_members,
-            may_have_local_sessions: self.local_sessions,
-            merges_reads: self.merge_reads,
-            max_read_bytes: self.max_read_bytes,
             acl: self.acl.clone(),
             accepts_stale_reads: self.is_read_server,
-            ..options
+            ..self.session.clone()
         }
     }
 

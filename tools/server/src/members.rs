@@ -13,7 +13,7 @@ const FOLLOW_PAUSE: Duration = Duration::from_secs(1);
 
 /// Keeps `servers` at the members of their ensemble, if `config` asks for that. Never returns.
 pub(crate) async fn follow(config: &CellConfig, servers: &Servers) {
-    if config.follow_members
+    if config.follows_members()
         && let Ok((conn, _)) = config.connect_without_chroot(None)
     {
         loop {

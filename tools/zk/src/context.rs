@@ -448,7 +448,7 @@ impl Context {
     pub(super) fn max_node_size(&self) -> usize {
         let cells = self.cells.known();
         let cells = cells.iter().filter_map(|name| self.cells.cell(name).ok());
-        cells.map(|cell| cell.max_request.unwrap_or(MAX_REQUEST)).max().unwrap_or(MAX_REQUEST)
+        cells.map(|cell| cell.max_request().unwrap_or(MAX_REQUEST)).max().unwrap_or(MAX_REQUEST)
     }
 
     /// Performs many small reads in a few round trips. `extract` takes the value from each reply.

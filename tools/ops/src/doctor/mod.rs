@@ -263,7 +263,7 @@ impl<'a> Exam<'a> {
         let mut findings = Vec::new();
         for (status, server) in roster.committing() {
             if let (Some(wanted), Some(WriteTest::Committed { timeout, .. })) =
-                (target.config.session_timeout, &server.write)
+                (target.config.session_timeout(), &server.write)
                 && wanted != *timeout
             {
                 let evidence = format!(

@@ -545,7 +545,7 @@ impl Surveyed {
         let server = self.survey.servers.get(index).ok_or(ErrorKind::NotSent)?;
         let address = server.address.ok_or(ErrorKind::NotSent)?;
         let mut target = target.clone().with_servers(&[address.to_string()]);
-        target.config.follow_members = false;
+        target.config.ignore_members();
         if let Some(tls) = &mut target.config.tls {
             let name = server.host.rsplit_once(':').map(|(name, _)| name.trim_matches(['[', ']']));
             tls.server_name = tls.server_name.take().or(name.map(String::from));

@@ -77,7 +77,7 @@ impl Target {
 
     /// Returns the `jute.maxbuffer` that the configuration states, or else the default, in bytes.
     pub(crate) fn max_request(&self) -> u64 {
-        self.config.max_request.unwrap_or(MAX_REQUEST) as u64
+        self.config.max_request().unwrap_or(MAX_REQUEST) as u64
     }
 
     /// Connects to the whole tree of the ensemble. Also returns the root of the cell in it.

@@ -47,7 +47,7 @@ impl GatewayBuilder {
     /// Returns the largest request of any cell, with room for `/zk/<cell>`. So what fits a server fits here.
     pub fn default_frame(cells: &Cells) -> usize {
         let limits =
-            cells.known().into_iter().filter_map(|name| cells.cell(&name).ok()?.max_request);
+            cells.known().into_iter().filter_map(|name| cells.cell(&name).ok()?.max_request());
         frame::FROM_CLIENT + limits.max().unwrap_or(0).saturating_sub(MAX_REQUEST)
     }
 

@@ -45,7 +45,7 @@ impl Examination {
         let configured = Target::new(config);
         loop {
             let mut target = configured.clone();
-            if let Some(servers) = servers.filter(|_| config.follow_members) {
+            if let Some(servers) = servers.filter(|_| config.follows_members()) {
                 target = target.with_servers(&servers.hosts());
             }
             // The semaphore is never closed.

@@ -180,7 +180,7 @@ fn is_same_ensemble(one: &CellConfig, other: &CellConfig) -> bool {
             hosts.hosts() == others.hosts()
                 && one.tls == other.tls
                 && one.auth == other.auth
-                && one.follow_members == other.follow_members
+                && one.follows_members() == other.follows_members()
         }
         _ => one == other,
     }

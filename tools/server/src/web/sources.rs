@@ -52,10 +52,11 @@ impl Dialer for UserDialer {
         self.settings.withheld.check(&cell.name)?;
         let mut cell = cell.clone();
         cell.auth = self.settings.auth.iter().cloned().collect();
-        // An undo must be able to restore null data. That costs a local port for each session.
-        cell.null_data |= self.settings.allows_writes;
-        // With a tunnel, members of all versions apply the writes.
-        cell.tunnel = self.settings.allows_writes.then_some(true).or(cell.tunnel);
+        if self.settings.allows_writes {
+            // An undo must be able to restore null data. With a tunnel, members of all versions apply the writes.
+            // That costs a local port for each session.
+            cell.session = cell.session.with_null_data().with_tunnel();
+        }
         self.inner.dial(&cell)
     }
 }

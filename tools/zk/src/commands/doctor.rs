@@ -140,7 +140,8 @@ pub(super) async fn run(context: &mut Context, args: DoctorArgs) -> Result<(), S
                 tree: context.offline.as_ref().ok_or(&damage),
             };
             let roots = places.into_values().flatten().next().unwrap_or(vec![ZkPath::root()]);
-            let limit = context.cells.cell(&CellName::local())?.max_request.unwrap_or(MAX_REQUEST);
+            let limit =
+                context.cells.cell(&CellName::local())?.max_request().unwrap_or(MAX_REQUEST);
             vec![(check_files(files, &roots, limit, &options).await, None)]
         }
         None => check_cells(context, places, &options).await,

@@ -142,7 +142,7 @@ struct Unmerged(Arc<dyn Dialer>);
 impl Dialer for Unmerged {
     fn dial(&self, cell: &CellConfig) -> Result<CellConnection, Error> {
         let mut cell = cell.clone();
-        cell.merge_reads = false;
+        cell.stop_merging_reads();
         self.0.dial(&cell)
     }
 }

@@ -191,7 +191,7 @@ impl Upstream {
             Address::Memory(_) => {
                 let ensemble = config.memory_ensemble()?;
                 let mut limits = Limits::default();
-                limits.frame = config.max_request.unwrap_or(frame::FROM_CLIENT);
+                limits.frame = config.max_request().unwrap_or(frame::FROM_CLIENT);
                 (LinkDialer::Memory(ServerState::new(Served::of(&ensemble), limits)), "")
             }
             _ => {

@@ -59,7 +59,7 @@ impl RunningCell {
         upstream.set_root_acl(config.acl.clone());
         // The dialer and its task know the current members, whereas all listed hosts may be gone.
         let has_other_hosts =
-            old.address != config.address || old.follow_members != config.follow_members;
+            old.address != config.address || old.follows_members() != config.follows_members();
         if has_other_hosts {
             upstream.replace_dialer(&config);
         }

@@ -255,7 +255,7 @@ fn item(
         .with("global", cell.name.is_global())
         .with("root", cell.root.as_ref().map(|root| root.as_str()))
         .with("read_server", read_server)
-        .with("session_timeout_ms", cell.session_timeout.map(|wait| wait.as_millis()));
+        .with("session_timeout_ms", cell.session_timeout().map(|wait| wait.as_millis()));
     match state {
         None => item,
         Some(Ok(probe)) => item
