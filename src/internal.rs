@@ -79,7 +79,7 @@ pub mod tree {
 
     // Backups take the same consistent cut as mirrors, and explain its failure in the same words. It is correct only if
     // its caller follows a protocol.
-    pub use crate::tree::cut::{INTERRUPTED, NODES_PER_REQUEST, Tracker, some_of};
+    pub use crate::tree::cut::{Tracker, some_of};
 
     // The merge behind `diff`, which the tools also feed from files.
     pub use crate::tree::diff::{ComparedTree, difference, pairs};

@@ -184,7 +184,7 @@ mod group;
 pub(crate) mod inspect;
 mod lock;
 mod pid_node;
-mod queue;
+pub(crate) mod queue;
 mod queue_lock;
 mod rw_lock;
 mod semaphore;

@@ -48,8 +48,6 @@ use crate::model::{
     TreeEvent, ZkPath, if_exists,
 };
 
-/// How many nodes count as one request, in the costs of a cut and a scan.
-pub const NODES_PER_REQUEST: usize = 16;
 /// How many bytes of data one chunk of ordinary reads should have.
 const MAX_CHUNK_BYTES: usize = 4 << 20;
 /// How many rounds one cut may take.
@@ -78,9 +76,6 @@ const MAX_CHANGED_PATHS: usize = 1_000_000;
 const MAX_CHANGED_BYTES: usize = 512 << 20;
 
 const OPERATION: &str = "cut";
-
-/// Why there is no cut after a gap in the watch.
-pub const INTERRUPTED: &str = "the connection was interrupted while the tree was read";
 
 /// A node at one time: `None` if it does not exist, `NoAuth` if it cannot be read.
 pub(crate) type Value = Result<Option<Entry>>;
@@ -117,7 +112,7 @@ struct Events {
 impl Events {
     fn record(&mut self, scope: &Scope, event: TreeEvent) {
         let TreeEvent::Changed(event) = event else {
-            self.gap.get_or_insert(INTERRUPTED);
+            self.gap.get_or_insert(Tracker::INTERRUPTED);
             return;
         };
         if self.paths.len() >= MAX_CHANGED_PATHS {
@@ -335,6 +330,11 @@ impl HotPaths {
 }
 
 impl Tracker {
+    /// How many nodes count as one request, in the costs of a cut and a scan.
+    pub const NODES_PER_REQUEST: usize = 16;
+    /// Why there is no cut after a gap in the watch.
+    pub const INTERRUPTED: &str = "the connection was interrupted while the tree was read";
+
     /// Returns a tracker of the nodes in `scope`. With `with_acl`, values have their ACLs.
     pub fn new(scope: Scope, with_acl: bool) -> Self {
         let acls = AclCache { is_enabled: with_acl, ..AclCache::default() };
@@ -530,7 +530,7 @@ impl Tracker {
         if reads.len() <= MAX_UNKNOWN_SIZES {
             return Ok(sizes);
         }
-        self.spend(reads.len().div_ceil(NODES_PER_REQUEST), paths)?;
+        self.spend(reads.len().div_ceil(Tracker::NODES_PER_REQUEST), paths)?;
         for (read, reply) in reads.iter().zip(conn.read_many(reads.clone()).await?) {
             match reply {
                 Ok(ReadReply::Exists(Some(stat))) => {
@@ -551,7 +551,7 @@ impl Tracker {
         paths: &[ZkPath],
         sizes: &Sizes,
     ) -> Result<Vec<Option<Value>>> {
-        self.spend(paths.len().div_ceil(NODES_PER_REQUEST), paths)?;
+        self.spend(paths.len().div_ceil(Tracker::NODES_PER_REQUEST), paths)?;
         let acls = self.request_acls(conn, paths)?;
         let reads = paths.iter().map(|it| (Read::Get(it.clone()), sizes.fresh.get(it).copied()));
         let values = read_sized(conn, reads.collect()).await.into_iter().map(if_exists);

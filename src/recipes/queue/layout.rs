@@ -68,13 +68,15 @@ impl From<&ZkPath> for ItemName {
 
 /// The directories of one queue.
 #[derive(Clone, Debug)]
-pub(super) struct Dirs {
+pub struct Dirs {
     pub(super) layout: Layout,
     pub(super) root: ZkPath,
     /// The parent of the lanes in the native layout, and the only lane in the others.
-    pub(super) items: ZkPath,
-    pub(super) claims: ZkPath,
-    pub(super) failed: ZkPath,
+    pub items: ZkPath,
+    /// The ephemeral nodes with which workers hold items.
+    pub claims: ZkPath,
+    /// The items that are set aside.
+    pub failed: ZkPath,
     pub(super) receipts: ZkPath,
     /// The line of idle workers. It is created when it is first needed.
     pub(super) idle: ZkPath,
@@ -82,7 +84,7 @@ pub(super) struct Dirs {
 
 impl Dirs {
     /// Only Curator's layout uses `lock_path`.
-    pub(super) fn new(root: &ZkPath, layout: Layout, lock_path: &ZkPath) -> Self {
+    pub fn new(root: &ZkPath, layout: Layout, lock_path: &ZkPath) -> Self {
         let (items, claims, extras_parent) = match layout {
             Layout::Kazoo => (root.child("entries"), root.child("taken"), root),
             Layout::Curator => (root.clone(), lock_path.clone(), lock_path),
@@ -99,6 +101,18 @@ impl Dirs {
             receipts,
             idle: extras_parent.child("idle"),
         }
+    }
+
+    /// Whether one of these directories is called `name`.
+    pub fn has(&self, name: &str) -> bool {
+        [&self.items, &self.claims, &self.failed, &self.receipts, &self.idle]
+            .iter()
+            .any(|dir| dir.name() == name)
+    }
+
+    /// Whether `data` begins as the items of Curator do.
+    pub fn is_curator_frame(data: &[u8]) -> bool {
+        data.starts_with(&FRAME_HEADER)
     }
 
     pub(super) fn is_native(&self) -> bool {
@@ -136,7 +150,7 @@ impl Dirs {
     }
 
     /// Returns the lanes in taking order, given the children of `items` in the native layout.
-    pub(super) fn lanes(&self, names: &[String]) -> Vec<ZkPath> {
+    pub fn lanes(&self, names: &[String]) -> Vec<ZkPath> {
         let mut lanes: Vec<_> = names
             .iter()
             .filter_map(|name| {
@@ -159,7 +173,7 @@ impl Dirs {
     }
 
     /// Whether the child `name` of `lane` is an item.
-    fn is_item(&self, lane: &ZkPath, name: &str) -> bool {
+    pub fn is_item(&self, lane: &ZkPath, name: &str) -> bool {
         match self.layout {
             Layout::Kazoo => name.starts_with("entry-"),
             Layout::Curator => name.starts_with("queue-"),

@@ -23,7 +23,7 @@ mod backlog;
 mod claim;
 mod fenced;
 mod idle;
-mod layout;
+pub(crate) mod layout;
 mod list;
 mod put;
 mod removal;

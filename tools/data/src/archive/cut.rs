@@ -17,8 +17,7 @@ use futures::future::{join_all, try_join_all, try_join3};
 use futures::stream::{StreamExt as _, TryStreamExt as _};
 use futures::{FutureExt as _, stream};
 use zkcells::internal::tree::{
-    CellList, INTERRUPTED, NODES_PER_REQUEST, Reserved, Scope, Tracker, looks_virtual, read_sized,
-    some_of,
+    CellList, Reserved, Scope, Tracker, looks_virtual, read_sized, some_of,
 };
 use zkcells::tree::{Entry, ScanOptions, depth_first};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Read, TreeWatch, ZkPath};
@@ -287,7 +286,7 @@ impl<'a> Cut<'a> {
             match result {
                 Ok(zxid) => zxids.extend(cell.roots.first().map(|root| (root.clone(), zxid))),
                 Err(why) => {
-                    cut.is_interrupted |= why == INTERRUPTED;
+                    cut.is_interrupted |= why == Tracker::INTERRUPTED;
                     problem = problem.or(Some(why));
                 }
             }
@@ -458,7 +457,7 @@ impl<'a> Cut<'a> {
             Ok(tracker) => tracker,
             Err(why) => return Ok(Err(why.clone())),
         };
-        let scan_requests = cell.single_requests + cell.nodes / NODES_PER_REQUEST;
+        let scan_requests = cell.single_requests + cell.nodes / Tracker::NODES_PER_REQUEST;
         tracker.limit_requests((REQUEST_FACTOR * scan_requests).max(MIN_REQUESTS));
         let mut stale = Vec::new();
         for _ in 0..MAX_CHECKS {
@@ -487,7 +486,7 @@ impl<'a> Cut<'a> {
                 .iter_mut()
                 .any(|it| tokio::task::unconstrained(it.next()).now_or_never().is_some());
             if has_ended || tracker.check_events().is_err() {
-                return Ok(Err(INTERRUPTED.into()));
+                return Ok(Err(Tracker::INTERRUPTED.into()));
             }
             cell.changes.extend(changes.nodes.into_iter().map(|(path, it)| (TreeOrder(path), it)));
             let nodes = self.merged(cell.parts.clone(), &cell.changes, &cell.roots);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::{FutureExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use zkcells::conn::plumbing::{Op, Request};
-use zkcells::internal::tree::NODES_PER_REQUEST;
+use zkcells::internal::tree::Tracker;
 use zkcells::tree::{Aspects, Entry, ScanOptions, Versions};
 use zkcells::{
     Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, Intercept, MemoryConn,
@@ -462,7 +462,7 @@ async fn a_busy_tree_costs_at_most_ten_times_the_requests_of_an_idle_one() {
             // A real connection would split a `read_many`.
             let requests = match &request.op {
                 Op::ReadMany(reads) if !request.is_atomic() => {
-                    reads.len().div_ceil(NODES_PER_REQUEST)
+                    reads.len().div_ceil(Tracker::NODES_PER_REQUEST)
                 }
                 _ => 1,
             };

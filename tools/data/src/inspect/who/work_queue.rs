@@ -3,8 +3,8 @@
 //! Counts come from the stats of directories, so their cost does not grow with the queue. The exception is
 //! Curator's layout, whose items are the children of the queue itself.
 
-use zkcells::internal::if_exists;
-use zkcells::recipes::Owner;
+use zkcells::internal::{QueueDirs, if_exists};
+use zkcells::recipes::{Layout, Owner};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Read, ReadReply, ZkPath};
 
 use super::Holder;
@@ -41,25 +41,27 @@ impl WorkQueue {
         names: &[String],
     ) -> Result<Option<Self>, Error> {
         let Some(layout) = layout_of(names) else { return Ok(None) };
-        let (dirs, claims) = if layout == "native" {
-            let items = path.child("items");
-            let buckets = children(conn, &items).await?;
-            // An empty `items` alone is too little evidence of a queue.
-            let lacks_evidence = buckets.is_empty() && !names.iter().any(|name| name == "claims");
-            if lacks_evidence || !buckets.iter().all(|name| is_bucket(name)) {
-                return Ok(None);
+        let dirs = QueueDirs::new(path, layout, path);
+        let claims = &dirs.claims;
+        let lanes = match layout {
+            Layout::Native => {
+                let listed = children(conn, &dirs.items).await?;
+                let lanes = dirs.lanes(&listed);
+                // An empty directory of items alone is too little evidence of a queue.
+                let lacks_evidence =
+                    lanes.is_empty() && !names.iter().any(|it| it == claims.name());
+                if lacks_evidence || lanes.len() < listed.len() {
+                    return Ok(None);
+                }
+                lanes
             }
-            (buckets.iter().map(|name| items.child(name)).collect(), "claims")
-        } else if layout == "kazoo" {
-            (vec![path.child("entries")], "taken")
-        } else {
-            return Self::find_curator(conn, path, names).await;
+            Layout::Kazoo => vec![dirs.items.clone()],
+            _ => return Self::find_curator(conn, path, names).await,
         };
-        let claims = path.child(claims);
         let (items, set_aside, mut names) = tokio::try_join!(
-            count_children(conn, dirs),
-            count_children(conn, vec![path.child("failed")]),
-            children(conn, &claims),
+            count_children(conn, lanes),
+            count_children(conn, vec![dirs.failed.clone()]),
+            children(conn, claims),
         )?;
         let claimed = Some(names.len());
         let set_aside = Some(set_aside);
@@ -72,7 +74,7 @@ impl WorkQueue {
             _ => None,
         });
         let claims = claims.collect::<Result<_, _>>()?;
-        Ok(Some(WorkQueue { layout, items, claimed, set_aside, claims }))
+        Ok(Some(WorkQueue { layout: layout.name(), items, claimed, set_aside, claims }))
     }
 
     async fn find_curator(
@@ -83,7 +85,7 @@ impl WorkQueue {
         let Some(last) = names.iter().max() else { return Ok(None) };
         // The claims in a lock path have the same names, and so have the entries of ClickHouse's replication queue.
         let is_curator_item = match conn.get(path.child(last)).await {
-            Ok(node) => !node.stat.is_ephemeral() && node.data.starts_with(&CURATOR_HEADER),
+            Ok(node) => !node.stat.is_ephemeral() && QueueDirs::is_curator_frame(&node.data),
             Err(err) if matches!(err.kind(), ErrorKind::NoNode | ErrorKind::NoAuth) => false,
             Err(err) => return Err(err),
         };
@@ -112,34 +114,22 @@ impl WorkQueue {
 }
 
 /// Returns the layout of queues whose children are `names`.
-fn layout_of(names: &[String]) -> Option<&'static str> {
-    let has = |wanted: &str| names.iter().any(|name| name == wanted);
-    let only = |known: &[&str]| names.iter().all(|name| known.contains(&name.as_str()));
-    let is_curator_item = |name: &String| {
-        let digits = name.bytes().rev().take_while(u8::is_ascii_digit).count();
-        name.starts_with("queue-") && digits >= 10
-    };
-    if has("items") && only(&NATIVE) {
-        Some("native")
-    } else if has("entries") && has("taken") && only(&KAZOO) {
-        Some("kazoo")
-    } else {
-        // Other children may be locks, which a queue would hide.
-        (!names.is_empty() && names.iter().all(is_curator_item)).then_some("curator")
-    }
-}
-
-/// The format version with which the data of Curator's items starts.
-const CURATOR_HEADER: [u8; 4] = [0, 1, 0, 1];
-/// The children of a queue with the native layout.
-const NATIVE: [&str; 5] = ["items", "claims", "failed", "receipts", "idle"];
-/// The children of Kazoo's `LockingQueue`, and those that this crate adds.
-const KAZOO: [&str; 5] = ["entries", "taken", "failed", "receipts", "idle"];
-
-/// Whether `name` begins with a priority, as the directories of native items do.
-fn is_bucket(name: &str) -> bool {
-    let priority = name.strip_suffix("-delayed").unwrap_or(name);
-    priority.len() == 3 && priority.bytes().all(|byte| byte.is_ascii_digit())
+fn layout_of(names: &[String]) -> Option<Layout> {
+    let root = ZkPath::root();
+    let has = |dir: &ZkPath| names.iter().any(|name| name == dir.name());
+    [Layout::Native, Layout::Kazoo, Layout::Curator].into_iter().find(|&layout| {
+        let dirs = QueueDirs::new(&root, layout, &root);
+        let is_item = |name: &String| {
+            dirs.is_item(&root, name)
+                && name.bytes().rev().take_while(u8::is_ascii_digit).count() >= 10
+        };
+        match layout {
+            // Other children may be locks, which a queue would hide.
+            Layout::Curator => !names.is_empty() && names.iter().all(is_item),
+            Layout::Kazoo if !has(&dirs.claims) => false,
+            _ => has(&dirs.items) && names.iter().all(|name| dirs.has(name)),
+        }
+    })
 }
 
 /// Lists `dir`, which may be missing.
