@@ -1,27 +1,31 @@
 //! Connections: the trait [`Conn`], its contract, and its implementations.
 //!
 //! `ZkConn` talks to one ZooKeeper ensemble, and `MemoryConn` to an in-memory ensemble. `MetaConn` routes paths to
-//! cells, and `GlobalConn` waits until the copies of a subtree have each write. `CachedConn`, `MountedConn` and
+//! cells, and [`GlobalConn`](crate::GlobalConn) waits until the copies of a subtree have each write. `CachedConn`, `MountedConn` and
 //! `ScopedConn` wrap another connection. Callers use the methods of `ConnExt`.
 //!
 //! # Order of calls
 //!
-//! [`promises`](crate::promises#order) has the rule. These are its details.
+//! A session applies calls in the order of their first polls, as [`promises`](crate::promises#order) describes. Only
+//! these things change that order:
 //!
-//! A *release* deletes a guard's node, or another ephemeral node of the session. *Repeatable* writes are idempotent
-//! writes, `retry_change`, bulk writes and the writes of recipes.
-//!
-//! - A request can be resent after later writes, and later calls can overtake bulk reads.
+//! - Lease renewals are sent before all other calls, and later calls can overtake bulk reads.
 //! - After a reconnect, calls wait until watches are restored and lost writes are checked.
-//! - Lease renewals are sent before all other calls.
-//! - While a write waits, its task's later calls wait too, but other tasks can overtake it. A write waits in three
-//!   cases: behind an idempotent write of its task, if it is a release, or after [throttling](#throttling).
-//! - A release is sent after all earlier writes, and waits for the results of the repeatable ones.
-//! - A release does not wait for other releases, retried attempts to join a lock, or later rounds of `retry_change`.
-//!   The exception is that a guard's release may wait for the deletion of an ephemeral node that has no guard.
-//! - Repeatable writes can overtake their own task's release of a guard, unless they name its node or an ancestor.
-//! - A write that is not repeatable fails if it would be resent after a release, or after a related write of its task.
-//!   Related writes go to the same node, its parent or a child.
+//! - A write waits behind an idempotent write of its task, if it is a [release](#releases), or after
+//!   [throttling](#throttling). Its task's later calls then wait too, but other tasks can overtake it.
+//! - A request can be resent after later writes. For a write, that is harmless only if it is *repeatable*: an idempotent
+//!   write, `retry_change`, a bulk write, or the write of a recipe. Any other write fails if it would be resent after a
+//!   release, or after a *related* write of its task: one to the same node, its parent or a child.
+//!
+//! # Releases
+//!
+//! A *release* deletes a guard's node, or another ephemeral node of the session. The writes under a lock must not arrive
+//! after it. So a release is sent after all earlier writes, and waits for the results of the repeatable ones.
+//!
+//! - It does not wait for retried attempts to join a lock, for later rounds of `retry_change`, or for other releases.
+//!   Only the deletion of an ephemeral node that has no guard may delay the release of a guard.
+//! - While the release of a guard waits, its task's repeatable writes can overtake it, unless they name its node or an
+//!   ancestor. Await `release()` if that order matters.
 //!
 //! # Queued writes
 //!
@@ -116,28 +120,21 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// # Contract
 ///
-/// Every connection must follow these rules. [`promises`](crate::promises) and [`limits`](crate::limits) have their
-/// exceptions.
+/// A wrapper keeps the contract if it forwards every request, also of an unknown operation, in the order of the calls.
+/// A connection that answers or resends requests itself must follow five rules:
 ///
-/// - **Order.** `call` queues the request before it returns, and never blocks. A session sends the requests of all
-///   tasks in that order, also across a reconnect.
-/// - **Prefix.** If a write fails with `OutcomeUnknown` or `NotSent`, the writes that its task has queued behind it in
-///   that cell are not sent or resent.
-/// - **Resends.** A write is not resent in another session, or after a later delete of one of its session's ephemeral
-///   nodes may have been applied.
-/// - **Ownership.** The returned [`Pending`] borrows nothing. Dropping it cancels the request, unless it was already sent.
-/// - **Abandoned nodes.** If a request [deletes abandoned nodes](Request::delete_if_abandoned) and its reply is not
-///   claimed, its ephemeral nodes are deleted, even after an error.
-/// - **Deadline.** The reply comes by `request.deadline()`, dialling included.
-/// - **Outcome.** `NotSent` means that the request was not applied. Without a reply, a sent write fails with
-///   `OutcomeUnknown`, and a read with `ConnectionLoss` or `Timeout`.
-/// - **Spelling.** Paths in replies, events and errors are spelled as in the request.
-/// - **Watches.** A watch fires once: before any reply shows the change, or when the session of its read ends. It
-///   survives a reconnect, and dropping it removes it.
-/// - **Events.** A read that is called after an event of any watch of the connection is not older than that event.
-/// - **Limits.** Requests that fail [`Request::check`] are rejected.
-/// - **Reply.** The reply has the variant that [`Reply`] documents. A wrapper forwards unknown operations.
-/// - **Close.** Queued requests get their replies, later ones fail with `Closed`, and watches report `SessionEnded`.
+/// 1. **Keep the order.** `call` queues the request before it returns, and never blocks. A session sends the requests of
+///    all tasks in that order, also across a reconnect.
+/// 2. **Reply by the deadline**, which is `request.deadline()` and includes dialling.
+/// 3. **Report the true outcome.** `NotSent` means that the request was not applied. Without a reply, a sent write fails
+///    with `OutcomeUnknown`, and a read with `ConnectionLoss` or `Timeout`.
+/// 4. **Send no write late.** Never resend a write in another session, or after a later [release](self#releases) may have
+///    been applied. After `OutcomeUnknown` or `NotSent`, fail the task's [queued writes](self#queued-writes).
+/// 5. **Deliver an event before any reply that shows its change.** A read that is called after an event is not older
+///    than that event.
+///
+/// [`call`](Self::call) and [`close`](Self::close) have the details. [`promises`](crate::promises) and
+/// [`limits`](crate::limits) describe the result for callers, with its exceptions.
 ///
 /// `Display` is nested, for example `meta(nyc=zk(127.0.0.1:2181))`, so that messages name the
 /// connection.
@@ -236,9 +233,20 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 )]
 pub trait Conn: Debug + Display + Send + Sync + 'static {
     /// Queues `request` and returns its future reply.
+    ///
+    /// - It rejects a request that fails [`Request::check`].
+    /// - The reply has the variant that [`Reply`] documents. Paths in replies, events and errors are spelled as in the
+    ///   request.
+    /// - Dropping the [`Pending`] cancels the request, unless it was already sent. If the request
+    ///   [deletes abandoned nodes](Request::delete_if_abandoned) and its reply is not claimed, its ephemeral nodes are
+    ///   deleted, even after an error.
+    /// - A watch fires once: at a change, or when the session of its read ends. It survives a reconnect, and dropping it
+    ///   removes it.
     fn call(&self, request: Request) -> Pending<Reply>;
 
     /// Closes the sessions of this connection, and resolves when the servers have confirmed that.
+    ///
+    /// Queued requests get their replies, later ones fail with `Closed`, and watches report `SessionEnded`.
     ///
     /// It never waits for a dial, and gives up after 2 s without a complete reply. That is not an error, so a program
     /// can finish with `conn.close().await?`. The remaining calls then fail, and the session, with its ephemeral nodes,

@@ -199,6 +199,11 @@ impl Source {
 
     /// Returns the imports that leave a folder and are part of a cycle.
     fn cycles_across_folders(&self) -> Vec<String> {
+        self.cyclic_imports(|from, to| from.parent() != to.parent())
+    }
+
+    /// Returns the imports that are part of a cycle, among those that `is_wrong` selects by their files.
+    fn cyclic_imports(&self, is_wrong: impl Fn(&Path, &Path) -> bool) -> Vec<String> {
         let graph: BTreeMap<_, _> = self.0.keys().map(|name| (name, self.used_by(name))).collect();
         let reaches = |from: &ItemPath, to: &ItemPath| {
             let mut seen = BTreeSet::new();
@@ -213,7 +218,7 @@ impl Source {
             for &used in all_used {
                 let from = &self.0[name].file;
                 let to = &self.0[used].file;
-                if from.parent() != to.parent() && reaches(used, name) {
+                if is_wrong(from, to) && reaches(used, name) {
                     wrong.push(format!("{} -> {}", from.display(), to.display()));
                 }
             }
@@ -272,6 +277,26 @@ fn no_import_cycle_spans_two_folders() {
         let wrong = Source::of(folder).cycles_across_folders();
         assert!(wrong.is_empty(), "{folder}: {}", wrong.join("\n"));
     }
+}
+
+#[test]
+fn the_library_has_no_other_import_cycles_than_these() {
+    let known: [&[&str]; 7] = [
+        // A type and its parts, which call each other.
+        &["cells/mod.rs", "cells/builder.rs"],
+        &["conn/change.rs", "conn/ext.rs", "conn/receipt.rs"],
+        &["conn/zk/mod.rs", "conn/zk/shared_session.rs"],
+        &["conn/zk/dial/mod.rs", "conn/zk/dial/servers.rs"],
+        &["model/moment.rs", "model/paused_clock.rs"],
+        &["queue/mod.rs", "queue/backlog.rs", "queue/fenced.rs", "queue/idle.rs"],
+        &["queue/claim.rs", "queue/removal.rs"],
+    ];
+    let wrong = Source::of("src").cyclic_imports(|from, to| {
+        !known
+            .iter()
+            .any(|files| [from, to].iter().all(|file| files.iter().any(|it| file.ends_with(it))))
+    });
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
 #[test]
