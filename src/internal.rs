@@ -28,6 +28,7 @@ pub use crate::wildcard::resolve::expand;
 // The recipes' own rules about node names. `zk who` and the health checks apply them to every node of a scan, for which
 // `recipes::inspect` would need requests of its own.
 pub use crate::recipes::common::{NodeKind, mixed_names_warning};
+pub use crate::recipes::queue::layout::Dirs as QueueDirs;
 
 // Parts of `recipes::inspect`, for tools that search many paths and cannot afford all its requests for each.
 pub use crate::recipes::inspect::{RecipeKind, inspect_only};

@@ -101,6 +101,7 @@ pub use builder::CellsBuilder;
 
 use crate::model::{Auth, CellName, Error, ErrorKind, Result, Tls, ZkPath};
 
+use crate::conn::options::SessionOptions;
 use builder::{FileStamps, config_error};
 pub(crate) use config::CellConfig;
 use embedded::Embedded;
@@ -422,8 +423,11 @@ impl Cells {
             // A read port shows each cell at `/zk/<cell>`.
             root: None,
             is_read_server: true,
-            allow_read_only: true,
-            follow_members: false,
+            session: SessionOptions {
+                allow_read_only: true,
+                follows_members: false,
+                ..config.session
+            },
             ..config
         })
     }

@@ -75,7 +75,7 @@ impl Setting {
             (Field::Timeout(_), ConfigValue::Text(text)) => self.parse(options, text),
             (Field::Timeout(_), _) => Err(wrong("a duration such as \"15s\"")),
             (Field::Size(..), ConfigValue::Number(text) | ConfigValue::Text(text))
-                if zkcells_text::parse_size(text).is_ok() =>
+                if zkcells_text::parse_size::<usize>(text).is_ok() =>
             {
                 self.parse(options, text)
             }

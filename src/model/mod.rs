@@ -43,6 +43,7 @@ pub(crate) use cause::{Cause, Stage};
 pub use cell_state::CellState;
 pub(crate) use directory_use::*;
 pub use error::*;
+pub use error_kind::ErrorKind;
 pub use hosts::*;
 pub use lease::*;
 pub use moment::*;

@@ -28,10 +28,10 @@ pub(super) struct CyclicState {
     pub(super) broken: Option<String>,
     /// The last generation that opened.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    opened: Option<Opened>,
+    pub(super) opened: Option<Opened>,
     /// Why the latest broken generations were broken.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    breaks: BTreeMap<u64, String>,
+    pub(super) breaks: BTreeMap<u64, String>,
 }
 
 /// The arrival of a party.
@@ -45,7 +45,7 @@ pub(super) struct Arrival {
 
 /// A generation that opened, and the ids of its parties, in arrival order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Opened {
+pub(super) struct Opened {
     generation: u64,
     by: Vec<String>,
 }

@@ -18,12 +18,12 @@ use std::time::Duration;
 
 use futures::future::{OptionFuture, join};
 
+use super::DoubleBarrier;
 use super::exit::Inside;
 use super::round::{
     MemberData, READY, Ready, Round, RoundMember, deletion_count, max_members,
     may_have_missed_foreign_ready, members, read_ready, wait_for_round_end,
 };
-use super::{DoubleBarrier, round};
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::{Conn, ConnExt};
 use crate::model::{

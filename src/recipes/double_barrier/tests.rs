@@ -7,7 +7,7 @@ use zkcells_testkit::UntilStalled as _;
 use super::*;
 use crate::Intercept;
 use crate::conn::{ConnExt, MemoryConn, MemoryEnsemble};
-use crate::model::{Mode, Multi, MultiOp, Op, Version};
+use crate::model::{ErrorKind, Mode, Multi, MultiOp, Op, Version};
 use crate::spy::Spy;
 
 #[tokio::test]

@@ -5,7 +5,7 @@ use tokio::sync::{oneshot, watch};
 
 use crate::model::origin::Origin;
 use crate::model::{Error, Lease, Result, Session};
-use crate::recipes::common::{Released, Token, Wait};
+use crate::recipes::common::{Released, Token};
 use crate::runtime::background::or_pending;
 
 pub(super) const OP: &str = "pid_node";

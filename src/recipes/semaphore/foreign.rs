@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::Semaphore;
 use super::layout::{Directory, kazoo_mutex, refuse_topo_lock};
-use crate::conn::Conn;
 use crate::conn::engine::owned_node::OwnedNode;
+use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     CreateOptions, Error, ErrorKind, Mode, Moment, Multi, Result, Version, ZkPath, if_exists,
 };

@@ -275,7 +275,7 @@ async fn a_scan_reads_only_the_nodes_that_the_cache_lacks() {
             sleep(SECOND).await;
             spy.take();
             let nodes: Vec<_> = tree::read(cache.clone(), "/svc").try_collect().await.unwrap();
-            nodes.iter().filter(|node| node.data == "new").count()
+            nodes.iter().filter(|(_, node)| node.data == "new").count()
         };
         assert_eq!([scan().await, scan().await], [0, 0]);
         direct.set("/svc/50", "new", Version::Any).await.unwrap();

@@ -83,7 +83,7 @@ impl Fixture {
 }
 
 /// All scenarios.
-pub const SCENARIOS: [Scenario; 18] = {
+pub const SCENARIOS: [Scenario; 19] = {
     use Fixture::{Directory, Empty, Tablets};
     const fn row(
         name: &'static str,

@@ -27,7 +27,7 @@ mod route;
 pub(crate) mod servers;
 #[cfg_attr(not(feature = "dns-srv"), path = "no_srv.rs")]
 mod srv;
-mod stream;
+pub(crate) mod stream;
 #[cfg_attr(not(any(feature = "tls", feature = "tls-aws-lc-rs")), path = "no_tls.rs")]
 mod tls;
 

@@ -2,8 +2,8 @@
 
 use std::collections::HashSet;
 
-use futures::future;
 use futures::future::BoxFuture;
+use futures::{FutureExt as _, future};
 use serde::{Deserialize, Serialize};
 use zkcells::internal::MAX_REQUEST;
 use zkcells::internal::tree::TreePin;

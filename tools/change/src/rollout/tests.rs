@@ -2,6 +2,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::TryStreamExt as _;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use zkcells::tree::ScanOptions;
 use zkcells::{

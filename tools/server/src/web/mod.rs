@@ -39,9 +39,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post, put};
 use axum::serve::ListenerExt as _;
 use axum::{Router, middleware};
-use base64::Engine as _;
 use serde::Deserialize;
-use serde_json::json;
 use tokio::net::TcpListener;
 use zkcells_test_server::internal::{AllowedHosts, Service, check_host};
 

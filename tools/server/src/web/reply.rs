@@ -2,6 +2,7 @@
 
 use axum::Json;
 use axum::http::StatusCode;
+use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use serde_json::{Value, json};

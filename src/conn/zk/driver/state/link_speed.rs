@@ -79,7 +79,7 @@ mod tests {
     #[test]
     fn a_read_near_the_end_of_a_large_reply_does_not_inflate_the_rate() {
         let start = Moment::now();
-        let at = |millis| start + Duration::from_millis(millis);
+        let at = |millis| start.plus(Duration::from_millis(millis));
         let mut speed = LinkSpeed::default();
         speed.replied(1_000_000, at(0), at(1000));
         speed.replied(100, at(950), at(1010));

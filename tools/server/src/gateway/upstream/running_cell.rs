@@ -41,7 +41,7 @@ impl RunningCell {
                 old.hosts().iter().any(|host| new.hosts().contains(host))
             }
             // A server in memory gets its limit when it starts.
-            _ => old.address == new.address && old.max_request == new.max_request,
+            _ => old.address == new.address && old.max_request() == new.max_request(),
         };
         let has_same_root = root_of(old) == root_of(new) && old.mount().to() == new.mount().to();
         keeps_a_server && has_same_root && old.tls == new.tls
