@@ -142,7 +142,7 @@ mod tests {
             ("a:+1", "\"+1\" is not a port from 1 to 65535 in \"a:+1\""),
             ("a:x", "\"x\" is not a port from 1 to 65535 in \"a:x\""),
             (":2181", "\"\" is not a host name in \":2181\""),
-            ("a b:1", "\"a b:1\" has a blank (separate hosts with commas) in \"a b:1\""),
+            ("a b:1", "\"a b:1\" has a space (separate hosts with commas) in \"a b:1\""),
             ("a:1:2", "\"a:1:2\" has two ports (name only the client port) in \"a:1:2\""),
             ("::1", "\"::1\" has more than one colon (write IPv6 as [::1]:2181) in \"::1\""),
             ("[::1", "\"[::1\" has no closing bracket in \"[::1\""),

@@ -54,7 +54,7 @@ impl Auth {
     /// # Errors
     ///
     /// `Config` if the file cannot be read, other users may write it, or it has no secret of that scheme. The file may
-    /// end with one line end. A `digest` or `sasl` secret must have no other, no control character, no blank around the
+    /// end with one newline. A `digest` or `sasl` secret must have no other, no control character, no space around the
     /// user or the password, and no quote or `digest:` before them, because each would make another identity.
     pub fn from_file(scheme: &str, file: impl AsRef<Path>) -> Result<Auth> {
         let file = file.as_ref();

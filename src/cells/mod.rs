@@ -56,7 +56,7 @@
 //! * `local` is not a key, because each process has its own local cell.
 //!
 //! File names are relative to the directory of the configuration file. Secrets are read with the configuration.
-//! A secret's file may end with one line end; see [`Auth::from_file`](crate::Auth::from_file). Secrets are printed as
+//! A secret's file may end with one newline; see [`Auth::from_file`](crate::Auth::from_file). Secrets are printed as
 //! `***`. Files are UTF-8, or UTF-16 with a byte order mark. Sizes are numbers of bytes, or strings such as `"4M"`.
 //! Unknown or duplicate keys, comments, wrong types and files above 1 MiB are errors.
 //!

@@ -110,7 +110,7 @@ pub enum ErrorKind {
     #[error("cancelled")]
     #[doc(alias = "ErrInterrupted")]
     Cancelled,
-    /// The caller's own function has failed, so nothing was written. Its error is the [`source`](StdError::source).
+    /// The caller's own function has failed, so nothing was written. Its error is the [`source`](std::error::Error::source).
     #[error("aborted by the caller")]
     Aborted,
     /// A newer token has been used, so the holder of this token has lost the lock.

@@ -261,7 +261,7 @@ pub(crate) fn hosts_and_ports(text: &str, default: Option<u16>) -> Result<Vec<St
 
 fn host_and_port(part: &str, default: Option<u16>) -> Result<String, String> {
     if part.contains(char::is_whitespace) {
-        return Err(format!("{part:?} has a blank (separate hosts with commas)"));
+        return Err(format!("{part:?} has a space (separate hosts with commas)"));
     }
     let (host, port) = match part.strip_prefix('[') {
         Some(rest) => {

@@ -20,7 +20,7 @@ pub const QUOTES: [char; 6] = ['"', '\'', '`', '“', '‘', '„'];
 /// The reason starts with a verb, so that the caller can name its subject.
 pub fn check_login(login: &str) -> Result<(), &'static str> {
     if login.contains(['\n', '\r']) {
-        return Err("has an extra line end, or more than one line; remove it");
+        return Err("has an extra newline, or more than one line; remove it");
     }
     if login.contains(is_invisible) {
         return Err("has a control character, or an invisible one; remove it");
@@ -36,7 +36,7 @@ pub fn check_login(login: &str) -> Result<(), &'static str> {
         return Err("starts with #, like a comment; expected only user:password");
     }
     if user.trim() != user || password.trim() != password {
-        return Err("has a blank before or after the user or the password; remove it");
+        return Err("has a space before or after the user or the password; remove it");
     }
     let has_scheme = |text: &str| {
         // Vitess writes `digest:USER:PASSWORD`, and zkCli `addauth digest USER:PASSWORD`.

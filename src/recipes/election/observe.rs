@@ -229,7 +229,7 @@ impl Observer {
 pub struct Leader {
     /// Host, process and id. Leaders of other systems may not store them.
     pub owner: Option<Owner>,
-    /// Information about the leader ([`Election::with_info`]), such as the participant id of a `LeaderLatch`.
+    /// Information about the leader ([`Election::with_info`](super::Election::with_info)), such as the participant id of a `LeaderLatch`.
     pub info: Option<String>,
     /// The fencing token of its leadership. Later leaderships have greater tokens.
     pub token: Token,

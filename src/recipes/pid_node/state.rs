@@ -16,7 +16,7 @@ pub(super) const OP: &str = "pid_node";
 pub enum PidPolicy {
     /// Fail, unless the node expires within 1.5 session timeouts, as the node of a crashed process does.
     ///
-    /// [`Wait::within`] shortens that wait. There is none if the node is persistent, is in use in this session, or has
+    /// [`Wait::within`](crate::recipes::Wait::within) shortens that wait. There is none if the node is persistent, is in use in this session, or has
     /// the default contents of a running process on this host.
     #[default]
     Fail,
@@ -27,16 +27,16 @@ pub enum PidPolicy {
     Replace,
 }
 
-/// The state of a [`PidGuard`].
+/// The state of a [`PidGuard`](super::PidGuard).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum PidState {
-    /// The session is connected, and the node existed when it was last seen. This is [no proof](PidGuard#no-exclusion).
+    /// The session is connected, and the node existed when it was last seen. This is [no proof](super::PidGuard#no-exclusion).
     Held,
     /// The node may not exist. The session is disconnected or has just reconnected, the node is being created again, or
     /// the guard waits for the deletion of another node at the path.
     Suspended,
-    /// The node is given up; [`PidGuard::lost`] returns the reason. Final.
+    /// The node is given up; [`PidGuard::lost`](super::PidGuard::lost) returns the reason. Final.
     Lost,
 }
 

@@ -7,13 +7,13 @@ use crate::model::{Acl, Error, ErrorKind, Mode, Node, ReadReply, Result, Stat, Z
 
 pub(super) const OPERATION: &str = "scan";
 
-/// A node with its path, as [`scan()`] and [`diff`](super::diff()) return it.
+/// A node with its path, as [`scan()`](super::scan()) and [`diff`](crate::tree::diff()) return it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Entry {
     /// The absolute path.
     pub path: ZkPath,
-    /// The data, which may be [null](crate::null). It is empty if the scan has [left it out](ScanOptions::without_data).
+    /// The data, which may be [null](crate::null). It is empty if the scan has [left it out](super::ScanOptions::without_data).
     pub data: Bytes,
     /// The metadata.
     pub stat: Stat,

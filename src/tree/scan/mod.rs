@@ -87,7 +87,7 @@ impl fmt::Debug for Entries {
 /// # Errors
 ///
 /// An error names a node that could not be read, and the stream continues after its subtree. **After `Closed`, or an
-/// error that [`is_unavailable`](Error::is_unavailable), the rest of that cell is skipped**, not only the named node.
+/// error that [`is_unavailable`](crate::Error::is_unavailable), the rest of that cell is skipped**, not only the named node.
 /// Outside `/zk`, all nodes count as one cell.
 ///
 /// `NoNode` is only reported for `path`. A node whose ACL changes while it is read is read again; `Contended` if that

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::conn::Conn;
 use crate::model::{Stat, ZkPath};
 
-/// The options of [`scan()`].
+/// The options of [`scan()`](super::scan()).
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ScanOptions {

@@ -15,7 +15,7 @@
 //! let plan = plan_removal(&conn, &"/app".parse()?).await?;
 //! let proposal = Proposal::new(Change::new("rm /app".into(), plan));
 //! let assessed = proposal.assess(&conn).await?;
-//! assert!(assessed.needs_confirmation, "it deletes a top node");
+//! assert!(assessed.needs_confirmation, "it deletes a top-level node");
 //! let mut execution = assessed.begin(&conn, Approval::InAdvance).await?;
 //! assert!(execution.run(&conn, &Unsupervised).await.failure.is_none());
 //! # Ok(()) }

@@ -414,7 +414,7 @@ fn identities(clients: &HashMap<i64, LocalClient>, session: i64) -> &[ClientIden
 
 /// The sessions and watches that a server keeps for its own clients. See [`EnsembleState::frontend`].
 ///
-/// All methods run under the ensemble's lock, so they must not use a [`MemoryEnsemble`] or its connections.
+/// All methods run under the ensemble's lock, so they must not use a [`MemoryEnsemble`](super::MemoryEnsemble) or its connections.
 pub trait Frontend: Any + Send + Sync {
     /// Reports an `event` of the transaction `zxid`. `may_read` returns whether a client with some identities may see
     /// it.
@@ -426,13 +426,13 @@ pub trait Frontend: Any + Send + Sync {
     /// Whether ACLs may name SASL users.
     fn has_sasl(&self) -> bool;
 
-    /// Reports an [advance](MemoryEnsemble::advance) of the clock by `millis`.
+    /// Reports an [advance](super::MemoryEnsemble::advance) of the clock by `millis`.
     fn clock_advanced(&self, state: &mut EnsembleState, millis: i64);
 
     /// Reports that a [reset](EnsembleState::reset) has turned the clock back by `millis`.
     fn clock_rewound(&self, millis: i64);
 
-    /// Ends all sessions, before a [restore](MemoryEnsemble::restore).
+    /// Ends all sessions, before a [restore](super::MemoryEnsemble::restore).
     fn end_sessions(&self, state: &mut EnsembleState);
 }
 

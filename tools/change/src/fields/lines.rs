@@ -148,7 +148,7 @@ fn new_value<'a>(edit: &'a FieldEdit, key: &str) -> Result<Option<&'a str>, Stri
             Err(format!("the value of {key} contains a line break, or ends with a backslash"))
         }
         FieldEdit::Assign(_, value) if value.starts_with(BLANKS) => {
-            Err(format!("the value of {key} starts with a blank, which readers skip"))
+            Err(format!("the value of {key} starts with a space, which readers skip"))
         }
         FieldEdit::Assign(_, value) if properties::parse(&format!("key={value}")).is_err() => {
             Err(format!(

@@ -360,7 +360,7 @@ pub(super) fn is_stored_acl(sent: &[Acl], shown: &[Acl]) -> bool {
 
 /// Keeps the journal of a rollout, and decides whether it continues.
 pub trait Supervisor: Send + Sync {
-    /// Stores an event, so that another process can [replay](Rollout::replay) it. A rollback works without any of them.
+    /// Stores an event, so that another process can [replay](super::Rollout::replay) it. A rollback works without any of them.
     fn record(&self, _event: &RolloutEvent) {}
 
     /// Is called after each wave has been written, including the last. It gets that wave, the next wave, and the

@@ -448,7 +448,7 @@ fn decompress<T>(_: T) -> io::Result<T> {
     Err(crate::no_zstd())
 }
 
-/// The options of [`backup`].
+/// The options of [`backup`](super::backup).
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BackupOptions {
     /// The encoding.

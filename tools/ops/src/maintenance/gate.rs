@@ -96,8 +96,8 @@ impl Permit {
 ///   certificates expires within 10 minutes. It cannot see a firewall between them, their quorum certificates, or their
 ///   free disk space.
 /// - Only `hash` and the admin server show digests, and only after every 128th transaction.
-/// - A voter that does not commit, or a node that may not be read, leaves `trees-differ` unchecked. If a member is
-///   known to compute no digests, such a node closes the gate.
+/// - A voter that does not commit, or a node that may not be read, leaves `trees-differ` unchecked. Unless all members
+///   are known to compute digests, such a node fails the gate.
 /// - A voter whose machine is off, or whose port forward refuses connections, counts as unreachable unless `mntr` shows
 ///   that the leader has lost it.
 /// - Each other voter must be reachable at an address that leads to it alone, so a load balancer is not enough.
@@ -117,7 +117,7 @@ impl Permit {
 /// # Errors
 ///
 /// `Unsafe` if the member cannot be spared. `Invalid` if there is no such member, if the ensemble is standalone or has
-/// weighted votes, if no member shows its metrics, if digests are off and a node may not be read, or if strict options
+/// weighted votes, if no member shows its metrics, if digests may be off and a node may not be read, or if strict options
 /// meet something unchecked.
 /// `Failed` if the reservation cannot be stored; after `OutcomeUnknown` it may exist.
 ///
@@ -366,7 +366,7 @@ fn require_quorum_without(
 /// # Errors
 ///
 /// `NotReady` if the time is up; the reservation stays. `Invalid` if there is no such member, if no member shows its
-/// metrics, or if digests are off and a node may not be read.
+/// metrics, or if digests may be off and a node may not be read.
 ///
 /// # Cancel safety
 ///

@@ -150,7 +150,7 @@ impl Approved {
 }
 
 fn warn_about(damage: &Damage) {
-    warn(&damage.tops, |path| format!("this deletes a top node: {}", display_name(path)));
+    warn(&damage.tops, |path| format!("this deletes a top-level node: {}", display_name(path)));
     warn(&damage.lockouts, |path| {
         let path = display_name(path);
         format!("this may lock you out of {path}: you are not an administrator in its new ACL")

@@ -37,7 +37,7 @@ The reservation then makes every further request fail, until \"zk member wait\" 
 \"zk member release\" clears it. Exits with 5 if the member cannot be spared. --timeout keeps trying.
 
 This needs mntr in 4lw.commands.whitelist, or --admin-port; so do wait and restart.
-Unless the members show digests, their trees are compared. If digests are known to be off,
+Unless the members show digests, their trees are compared. Unless digests are known to be on,
 that needs credentials that may read every node. What could not be checked is printed; before
 the leader stops, that always includes next-election and disk-full.
 

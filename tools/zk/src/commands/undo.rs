@@ -52,7 +52,7 @@ and the exit code is then 3. Deleted nodes get their data, ACLs and sequence cou
 After an incomplete undo, the next one skips the nodes that are already reverted.
 --yes does not confirm an undo that could restore consumed nodes: a repeat after a
 complete rollback, or the undo of a move whose copies are partly gone. The latter exits
-with 3.
+with 3. The exception is a change with unconfirmed writes, which may have arrived since.
 
 The journal has the old data of these nodes, which only you can read. It keeps 1,000
 changes, 512 MiB or 30 days, and 8 GiB of the last day, in

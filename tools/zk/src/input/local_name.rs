@@ -9,7 +9,7 @@ pub(crate) fn check_local_name(name: &Path) -> Result<(), Error> {
     if name.to_string_lossy().ends_with('\r') && !name.exists() {
         let err = Error::new("", name.to_string_lossy().trim_end(), ErrorKind::BadArguments);
         return Err(
-            err.with_detail("its name ends with a CR; save the script without CRLF line ends")
+            err.with_detail("its name ends with a CR; save the script without CRLF line endings")
         );
     }
     let mut components = name.components();
