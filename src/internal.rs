@@ -19,8 +19,7 @@ pub use crate::mirror::nodes::{MIRROR_SUFFIX, enclosing_copy};
 
 // Plumbing that both products use, and that must not differ between them: limits, paths, the clock, retries, searches.
 pub use crate::model::{
-    GIVE_UP_AFTER, MAX_REQUEST, Namespace, Position, Rebase, if_exists, is_wait_for_servers,
-    wall_clock,
+    GIVE_UP_AFTER, MAX_REQUEST, Namespace, Position, Rebase, if_exists, wall_clock,
 };
 pub use crate::runtime::backoff::Backoff;
 pub use crate::wildcard::resolve::expand;
@@ -34,6 +33,7 @@ pub use crate::recipes::queue::layout::Dirs as QueueDirs;
 pub use crate::recipes::inspect::{RecipeKind, inspect_only};
 
 // `zk` has one exit code for a lock that is held, and another for an outage.
+pub use crate::model::is_wait_for_servers;
 
 /// The rules for service names, which the DNS server must apply as lookups do.
 pub mod naming {
@@ -55,8 +55,7 @@ pub mod servers {
 pub mod store {
     pub use crate::conn::memory::ensemble::access::ClientIdentity;
     pub use crate::conn::memory::ensemble::json::read_tree_file;
-    pub use crate::conn::memory::ensemble::state::EnsembleState;
-    pub use crate::conn::memory::ensemble::state::Frontend;
+    pub use crate::conn::memory::ensemble::state::{EnsembleState, Frontend};
     pub use crate::conn::memory::ensemble::transaction::Transaction;
     pub use crate::conn::memory::ensemble::tree::DataNode;
 }

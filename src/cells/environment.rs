@@ -1,4 +1,4 @@
-//! The process environment as `CellsBuilder` reads it, in a struct that tests can fake.
+//! The process environment as `CellsBuilder` reads it, in a struct that tests can fake; its files, and its warnings.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -9,6 +9,9 @@ use std::{fmt, io};
 use parking_lot::Mutex;
 
 use crate::model::panics::contain;
+
+/// The maximum size of a configuration file.
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
 pub(super) const LOCAL_CELL_VARIABLE: &str = "ZK_CLIENT_LOCAL_CELL";
 
@@ -68,9 +71,6 @@ impl fmt::Debug for Environment {
         f.write_str("Environment")
     }
 }
-
-/// The maximum size of a configuration file.
-const MAX_FILE_BYTES: u64 = 1 << 20;
 
 pub(super) fn read_bounded(file: &Path) -> std::io::Result<Vec<u8>> {
     zkcells_text::read_at_most(&File::open(file)?, MAX_FILE_BYTES)

@@ -1,6 +1,7 @@
 //! The table of a cell's plain settings. A new one is a field of `SessionOptions`, and a row here.
 //!
 //! `auth`, `tls` and `acl` are not in it, because they have secrets, files, and their own rules for an override.
+//! A setting that only the program can give has no row either, and is copied at the end of [`merge`].
 
 use std::time::Duration;
 

@@ -11,10 +11,10 @@
 //!
 //! - Lease renewals are sent before all other calls, and later calls can overtake bulk reads.
 //! - After a reconnect, calls wait until watches are restored and lost writes are checked.
-//! - A write waits behind an idempotent write of its task, if it is a [release](#releases), or after
+//! - A write waits in three cases: behind an idempotent write of its task, if it is a [release](#releases), or after
 //!   [throttling](#throttling). Its task's later calls then wait too, but other tasks can overtake it.
-//! - A request can be resent after later writes. For a write, that is harmless only if it is *repeatable*: an idempotent
-//!   write, `retry_change`, a bulk write, or the write of a recipe. Any other write fails if it would be resent after a
+//! - A request can be resent after later writes. *Repeatable* writes are idempotent
+//!   writes, `retry_change`, bulk writes and the writes of recipes. Any other write fails if it would be resent after a
 //!   release, or after a *related* write of its task: one to the same node, its parent or a child.
 //!
 //! # Releases
@@ -23,7 +23,7 @@
 //! after it. So a release is sent after all earlier writes, and waits for the results of the repeatable ones.
 //!
 //! - It does not wait for retried attempts to join a lock, for later rounds of `retry_change`, or for other releases.
-//!   Only the deletion of an ephemeral node that has no guard may delay the release of a guard.
+//!   Among releases, only the deletion of an ephemeral node that has no guard may delay that of a guard.
 //! - While the release of a guard waits, its task's repeatable writes can overtake it, unless they name its node or an
 //!   ancestor. Await `release()` if that order matters.
 //!
@@ -120,18 +120,20 @@ pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 ///
 /// # Contract
 ///
-/// A wrapper keeps the contract if it forwards every request, also of an unknown operation, in the order of the calls.
+/// A wrapper keeps the contract if it forwards every request, also of an unknown operation, in the order of the calls,
+/// and also `close`. If it changes paths, it changes them back in replies, events and errors.
+///
 /// A connection that answers or resends requests itself must follow five rules:
 ///
 /// 1. **Keep the order.** `call` queues the request before it returns, and never blocks. A session sends the requests of
-///    all tasks in that order, also across a reconnect.
+///    all tasks in that order, also across a reconnect, with [these exceptions](self#order-of-calls).
 /// 2. **Reply by the deadline**, which is `request.deadline()` and includes dialling.
 /// 3. **Report the true outcome.** `NotSent` means that the request was not applied. Without a reply, a sent write fails
 ///    with `OutcomeUnknown`, and a read with `ConnectionLoss` or `Timeout`.
 /// 4. **Send no write late.** Never resend a write in another session, or after a later [release](self#releases) may have
 ///    been applied. After `OutcomeUnknown` or `NotSent`, fail the task's [queued writes](self#queued-writes).
-/// 5. **Deliver an event before any reply that shows its change.** A read that is called after an event is not older
-///    than that event.
+/// 5. **Deliver an event before any reply that shows its change.** A read that is called after an event of any
+///    watch of the connection is not older than that event.
 ///
 /// [`call`](Self::call) and [`close`](Self::close) have the details. [`promises`](crate::promises) and
 /// [`limits`](crate::limits) describe the result for callers, with its exceptions.

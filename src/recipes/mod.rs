@@ -137,7 +137,7 @@
 //! - A server that cannot write, because its disk is full or it has lost its leader, counts as unreachable.
 //! - Restoring a data directory also restores its ephemeral nodes, so a released lock blocks its waiters until its
 //!   session ends.
-//! - A lock's path is a container if Curator or the first release of zkcells has created it, and the servers delete a
+//! - A lock's path is a container if Curator or zkcells 0.1 has created it, and the servers delete a
 //!   container with its data. To store data at such a shared path, create the node first.
 //! - The removal of an unused directory cannot check its ACL atomically. So it misses an ACL that is set in the same
 //!   round trip. If the reply to the directory's create was lost, an empty node that another client has just created

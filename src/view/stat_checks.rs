@@ -8,14 +8,14 @@ use crate::model::Moment;
 
 /// What a view checks in its turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Checked {
+pub(super) enum Checked {
     Root,
     OtherNode,
 }
 
 /// Two queues of views, whose heads alternate. Tokio's mutexes are fair, so each is a queue.
 #[derive(Clone, Default)]
-pub(crate) struct StatChecks(Arc<Queues>);
+pub(super) struct StatChecks(Arc<Queues>);
 
 #[derive(Default)]
 struct Queues {
@@ -26,14 +26,14 @@ struct Queues {
 }
 
 /// The right to make the next check. Dropping it passes the turn on.
-pub(crate) struct CheckTurn<'a> {
-    pub(crate) due: MutexGuard<'a, Option<Moment>>,
+pub(super) struct CheckTurn<'a> {
+    pub(super) due: MutexGuard<'a, Option<Moment>>,
     _head: MutexGuard<'a, ()>,
 }
 
 impl StatChecks {
     /// Waits until all earlier views in the queue for `checked` have had their turn.
-    pub(crate) async fn next_turn(&self, checked: Checked) -> CheckTurn<'_> {
+    pub(super) async fn next_turn(&self, checked: Checked) -> CheckTurn<'_> {
         let queue = match checked {
             Checked::Root => &self.0.roots,
             Checked::OtherNode => &self.0.other_nodes,

@@ -29,6 +29,63 @@ const GIVE_UP_TIMEOUT: Duration = Duration::from_millis(500);
 /// The pauses after failed attempts to break an abandoned generation.
 const ABANDON_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
+impl CyclicBarrier {
+    /// Waits until all parties have arrived. Use [`Wait`] to set a timeout. Returns how many parties were still
+    /// missing after this party's arrival: 0 for the last.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::MemoryConn;
+    /// use zkcells::recipes::CyclicBarrier;
+    /// let alone = CyclicBarrier::new(MemoryConn::new(), "/app/phase", 1);
+    /// assert_eq!(alone.wait().await?, 0);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - `Broken`, with the reason: a party gave up or died, or the barrier was reset. It stays broken until
+    ///   [`reset`](Self::reset).
+    /// - `Disagreement` if waiting parties specify a different number of parties or failure tolerance.
+    /// - `SessionExpired`, unless failures are tolerated.
+    /// - `Revoked` if another client deleted the barrier or overwrote the arrival.
+    /// - `BadArguments` for zero parties. `BadData` if the node holds something else. Any error from writing
+    ///   the arrival.
+    /// - `OutcomeUnknown` if a reply was lost and the state no longer shows the arrival: another generation
+    ///   has opened since, or 64 were broken.
+    /// - The errors of a [call that may not wait](Wait#calls-that-may-not-wait), if the timeout is zero.
+    ///
+    /// After an error, a party that has arrived breaks the barrier for the others, unless they have passed by then.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future after the arrival breaks the barrier in the background, as an interrupt does in
+    /// Java.
+    #[doc(alias = "await")]
+    pub fn wait<'a>(&self) -> Wait<'a, usize> {
+        let this = self.clone();
+        Wait::with_end(OP, &self.path, async move |limit, end| {
+            let mut party = None;
+            let waited = async { party.insert(Party::new(&this, limit).await?).run().await };
+            let err = tokio::select! {
+                biased;
+                opened = waited => {
+                    let has_arrived = party.as_ref().is_some_and(Party::may_have_arrived);
+                    return opened.map_err(|err| err.after_write_if(has_arrived));
+                }
+                err = end => err,
+            };
+            match party {
+                Some(party) => {
+                    let has_arrived = party.may_have_arrived();
+                    party.give_up(err).await.map_err(|err| err.after_write_if(has_arrived))
+                }
+                None => Err(err),
+            }
+        })
+    }
+}
+
 /// One call of `wait`.
 #[derive(Clone)]
 pub(super) struct Party {
@@ -443,62 +500,5 @@ impl Drop for Party {
         {
             warn!(target: "zkcells::recipes", why, "a party that gave up still counts as waiting");
         }
-    }
-}
-
-impl CyclicBarrier {
-    /// Waits until all parties have arrived. Use [`Wait`] to set a timeout. Returns how many parties were still
-    /// missing after this party's arrival: 0 for the last.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-    /// use zkcells::MemoryConn;
-    /// use zkcells::recipes::CyclicBarrier;
-    /// let alone = CyclicBarrier::new(MemoryConn::new(), "/app/phase", 1);
-    /// assert_eq!(alone.wait().await?, 0);
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// - `Broken`, with the reason: a party gave up or died, or the barrier was reset. It stays broken until
-    ///   [`reset`](Self::reset).
-    /// - `Disagreement` if waiting parties specify a different number of parties or failure tolerance.
-    /// - `SessionExpired`, unless failures are tolerated.
-    /// - `Revoked` if another client deleted the barrier or overwrote the arrival.
-    /// - `BadArguments` for zero parties. `BadData` if the node holds something else. Any error from writing
-    ///   the arrival.
-    /// - `OutcomeUnknown` if a reply was lost and the state no longer shows the arrival: another generation
-    ///   has opened since, or 64 were broken.
-    /// - The errors of a [call that may not wait](Wait#calls-that-may-not-wait), if the timeout is zero.
-    ///
-    /// After an error, a party that has arrived breaks the barrier for the others, unless they have passed by then.
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropping the future after the arrival breaks the barrier in the background, as an interrupt does in
-    /// Java.
-    #[doc(alias = "await")]
-    pub fn wait<'a>(&self) -> Wait<'a, usize> {
-        let this = self.clone();
-        Wait::with_end(OP, &self.path, async move |limit, end| {
-            let mut party = None;
-            let waited = async { party.insert(Party::new(&this, limit).await?).run().await };
-            let err = tokio::select! {
-                biased;
-                opened = waited => {
-                    let has_arrived = party.as_ref().is_some_and(Party::may_have_arrived);
-                    return opened.map_err(|err| err.after_write_if(has_arrived));
-                }
-                err = end => err,
-            };
-            match party {
-                Some(party) => {
-                    let has_arrived = party.may_have_arrived();
-                    party.give_up(err).await.map_err(|err| err.after_write_if(has_arrived))
-                }
-                None => Err(err),
-            }
-        })
     }
 }

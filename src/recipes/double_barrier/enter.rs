@@ -46,6 +46,65 @@ const MAX_CREATE_ATTEMPTS: u32 = 10;
 /// How long to wait for the deletion of a node of this party's session.
 const OWN_NODE_DELETION_TIMEOUT: Duration = Duration::from_secs(1);
 
+impl DoubleBarrier {
+    /// Enters, and waits until all parties have entered. Use [`Wait`] to set a timeout.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::recipes::DoubleBarrier;
+    /// use zkcells::{ConnExt, MemoryConn};
+    /// let conn = MemoryConn::new();
+    /// let inside = DoubleBarrier::new(conn.clone(), "/app/step", "only", 1).enter().await?;
+    /// assert!(inside.is_valid());
+    /// inside.exit().await?;
+    /// assert!(conn.exists("/app/step").await?.is_none());
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// `NodeExists` if another party has this id. (The call waits up to a second for a node of the same session
+    /// that is being deleted.) `Disagreement` if others expect a different number of parties, or too many
+    /// arrived. `BadArguments` for zero parties, or an id that is empty, `ready` or not a node name. `Revoked`
+    /// if another client deletes this party's node, `SessionExpired`, and errors from creating the node. Once
+    /// the node exists, unreachable servers do not end the wait.
+    ///
+    /// After `SessionExpired` or `OutcomeUnknown`, the others may have counted this party and passed. A call
+    /// never counts for more than one round.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future deletes this party's node in the background. It may already have been counted: to
+    /// the others, the party then entered and left immediately.
+    pub fn enter<'a>(&self) -> Wait<'a, Inside> {
+        let this = self.clone();
+        Wait::new(OP, &self.dir, async move |limit| {
+            let own = this.own_path(&limit)?;
+            limit.wait_for_servers(&this.conn).await;
+            loop {
+                if let Some(inside) = Entrant::new(&this, &own, &limit).await?.enter().await? {
+                    return Ok(inside);
+                }
+                limit.set_wait_reason("an earlier round is still in progress");
+                wait_for_round_end(&this.conn, &limit).await?;
+            }
+        })
+    }
+
+    /// The path of this party's node, if the arguments are valid.
+    fn own_path(&self, limit: &WaitLimit) -> Result<ZkPath> {
+        let refused = |why: String| Err(limit.error(ErrorKind::BadArguments).with_detail(why));
+        if self.parties == 0 {
+            return refused("expected at least one party".into());
+        }
+        let id = &self.id;
+        if id.is_empty() || id == READY || id.contains('/') {
+            return refused(format!("the id {id:?} cannot be the name of a member"));
+        }
+        ZkPath::new(limit.path.child(id).as_str())
+    }
+}
+
 /// One party's attempt to enter the barrier. It owns the party's node.
 ///
 /// | flag | becomes `true` | becomes `false` |
@@ -55,7 +114,7 @@ const OWN_NODE_DELETION_TIMEOUT: Duration = Duration::from_secs(1);
 /// | `may_write_dir` | at the start | when `create_ready` is denied that write |
 /// | `is_overdue` | when `wait` times out | never |
 /// | `may_have_stepped_back` | when `step_back` loses its reply | when a listing still has this party's node |
-pub(super) struct Entrant<'a> {
+struct Entrant<'a> {
     barrier: &'a DoubleBarrier,
     dir: &'a ZkPath,
     waiter: Waiter,
@@ -144,11 +203,7 @@ enum Wakeup {
 }
 
 impl<'a> Entrant<'a> {
-    pub(super) async fn new(
-        barrier: &'a DoubleBarrier,
-        own: &ZkPath,
-        limit: &'a WaitLimit,
-    ) -> Result<Self> {
+    async fn new(barrier: &'a DoubleBarrier, own: &ZkPath, limit: &'a WaitLimit) -> Result<Self> {
         let id = node_names::random_id();
         let dir = &limit.path;
         let data = MemberData { owner: Owner::here(&id), parties: barrier.parties };
@@ -229,7 +284,7 @@ impl<'a> Entrant<'a> {
 
     /// Waits until `ready` counts this party's node. `None` if an earlier round is in progress; then this
     /// party's node is deleted.
-    pub(super) async fn enter(mut self) -> Result<Option<Inside>> {
+    async fn enter(mut self) -> Result<Option<Inside>> {
         match self.wait_for_round().await {
             Ok(Some((round, lease))) => {
                 let Waiter { session, stat, .. } = &self.waiter;
@@ -589,64 +644,5 @@ async fn is_deleted_soon(conn: &dyn Conn, session: &Session, own: &ZkPath) -> Re
             () = sleep(OWN_NODE_DELETION_TIMEOUT) => Ok(false),
         },
         (Some(_), _) => Ok(false),
-    }
-}
-
-impl DoubleBarrier {
-    /// Enters, and waits until all parties have entered. Use [`Wait`] to set a timeout.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-    /// use zkcells::recipes::DoubleBarrier;
-    /// use zkcells::{ConnExt, MemoryConn};
-    /// let conn = MemoryConn::new();
-    /// let inside = DoubleBarrier::new(conn.clone(), "/app/step", "only", 1).enter().await?;
-    /// assert!(inside.is_valid());
-    /// inside.exit().await?;
-    /// assert!(conn.exists("/app/step").await?.is_none());
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// `NodeExists` if another party has this id. (The call waits up to a second for a node of the same session
-    /// that is being deleted.) `Disagreement` if others expect a different number of parties, or too many
-    /// arrived. `BadArguments` for zero parties, or an id that is empty, `ready` or not a node name. `Revoked`
-    /// if another client deletes this party's node, `SessionExpired`, and errors from creating the node. Once
-    /// the node exists, unreachable servers do not end the wait.
-    ///
-    /// After `SessionExpired` or `OutcomeUnknown`, the others may have counted this party and passed. A call
-    /// never counts for more than one round.
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropping the future deletes this party's node in the background. It may already have been counted: to
-    /// the others, the party then entered and left immediately.
-    pub fn enter<'a>(&self) -> Wait<'a, Inside> {
-        let this = self.clone();
-        Wait::new(OP, &self.dir, async move |limit| {
-            let own = this.own_path(&limit)?;
-            limit.wait_for_servers(&this.conn).await;
-            loop {
-                if let Some(inside) = Entrant::new(&this, &own, &limit).await?.enter().await? {
-                    return Ok(inside);
-                }
-                limit.set_wait_reason("an earlier round is still in progress");
-                wait_for_round_end(&this.conn, &limit).await?;
-            }
-        })
-    }
-
-    /// The path of this party's node, if the arguments are valid.
-    pub(super) fn own_path(&self, limit: &WaitLimit) -> Result<ZkPath> {
-        let refused = |why: String| Err(limit.error(ErrorKind::BadArguments).with_detail(why));
-        if self.parties == 0 {
-            return refused("expected at least one party".into());
-        }
-        let id = &self.id;
-        if id.is_empty() || id == READY || id.contains('/') {
-            return refused(format!("the id {id:?} cannot be the name of a member"));
-        }
-        ZkPath::new(limit.path.child(id).as_str())
     }
 }

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 /// Some nodes of one session, each with a reference that lives as long as its guard.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct GuardedNodes(Arc<Mutex<HashMap<Key, Weak<()>>>>);
+pub(super) struct GuardedNodes(Arc<Mutex<HashMap<Key, Weak<()>>>>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Key {
@@ -18,18 +18,18 @@ enum Key {
 
 /// Keeps a node in `GuardedNodes`. Drop it once the node is deleted.
 #[derive(Debug)]
-pub(crate) struct GuardedNode {
+pub(super) struct GuardedNode {
     nodes: GuardedNodes,
     key: Key,
 }
 
 impl GuardedNodes {
-    pub(crate) fn add(&self, czxid: i64, guard: Weak<()>) -> GuardedNode {
+    pub(super) fn add(&self, czxid: i64, guard: Weak<()>) -> GuardedNode {
         self.insert(Key::Czxid(czxid), guard)
     }
 
     /// Adds the node that a create is about to make. Its `czxid` stays unknown if the create is abandoned.
-    pub(crate) fn add_create(&self, name: &str, guard: Weak<()>) -> GuardedNode {
+    pub(super) fn add_create(&self, name: &str, guard: Weak<()>) -> GuardedNode {
         self.insert(Key::Create(name.to_owned(), fastrand::u64(..)), guard)
     }
 
@@ -39,7 +39,7 @@ impl GuardedNodes {
     }
 
     /// Whether the guard of a node of the session was dropped, and the node is not known to be deleted yet.
-    pub(crate) fn is_being_deleted(&self, name: &str, czxid: i64) -> bool {
+    pub(super) fn is_being_deleted(&self, name: &str, czxid: i64) -> bool {
         let nodes = self.0.lock();
         let is_dropped = |guard: &Weak<()>| guard.strong_count() == 0;
         let may_have_made_it =

@@ -37,8 +37,40 @@ const RESTORE_PAUSE: Duration = Duration::from_millis(100);
 /// How often a failed read of the node is repeated in one session timeout.
 const READ_RETRIES_PER_TIMEOUT: u32 = 6;
 
+impl PidNode {
+    /// Creates the node at the path of `limit`, and starts the task that keeps it.
+    pub(crate) async fn start(&self, limit: WaitLimit) -> Result<PidGuard> {
+        let alive = Arc::new(());
+        let mut task = PidTask::new(self, &limit, Arc::downgrade(&alive));
+        let held = task.create().await.map_err(|why| match why {
+            PidLoss::Taken(contents) => self.taken_error(&limit, ErrorKind::NodeExists, &contents),
+            PidLoss::Failed(err) => err,
+            PidLoss::Released => limit.error(ErrorKind::Closed),
+        })?;
+        let (state_sender, task_state) = watch::channel(TaskState::Created(held.clone()));
+        let (stop, stopped) = oneshot::channel();
+        let (writes, to_write) = mpsc::channel(1);
+        BACKGROUND
+            .spawn(task.run(held, state_sender, stopped, to_write))
+            .map_err(|why| limit.error(ErrorKind::NotSent).with_detail(why))?;
+        let path = limit.path;
+        Ok(PidGuard { path, task_state, stop, writes, alive })
+    }
+
+    /// The error that names the process with these `contents`.
+    fn taken_error(&self, limit: &WaitLimit, kind: ErrorKind, contents: &[u8]) -> Error {
+        let shown: String = String::from_utf8_lossy(contents).chars().take(80).collect();
+        let holder = match Owner::parse(contents) {
+            _ if self.is_member => "another member has this id; each needs its own".into(),
+            Some(owner) => format!("of {owner}"),
+            None => format!("of another process: {shown:?}"),
+        };
+        limit.error(kind).with_detail(holder)
+    }
+}
+
 /// Creates the node of a `PidNode`, and creates it again after each loss.
-pub(super) struct PidTask {
+struct PidTask {
     node: PidNode,
     path: ZkPath,
     /// The limit of the wait until the node exists for the first time.
@@ -65,7 +97,7 @@ struct OwnNodeId {
 }
 
 impl PidTask {
-    pub(super) fn new(node: &PidNode, limit: &WaitLimit, guard: Weak<()>) -> Self {
+    fn new(node: &PidNode, limit: &WaitLimit, guard: Weak<()>) -> Self {
         PidTask {
             node: node.clone(),
             path: limit.path.clone(),
@@ -80,7 +112,7 @@ impl PidTask {
     }
 
     /// Keeps the node until `stop` resolves or the node is given up.
-    pub(super) async fn run(
+    async fn run(
         mut self,
         held: SeenNode,
         task_state: watch::Sender<TaskState>,
@@ -149,7 +181,7 @@ impl PidTask {
     }
 
     /// Creates the node, unless it has a valid lease, or waits until that is possible.
-    pub(super) async fn create(&mut self) -> Result<SeenNode, PidLoss> {
+    async fn create(&mut self) -> Result<SeenNode, PidLoss> {
         let mut pauses = RETRY_BACKOFF;
         loop {
             if let Some((seen, _)) =
@@ -514,37 +546,5 @@ async fn release(seen: SeenNode, mut node: OwnedNode) -> Released {
         },
         () = denied => Released::Unconfirmed,
         () = sleep(DEFAULT_TIMEOUT) => Released::Unconfirmed,
-    }
-}
-
-impl PidNode {
-    /// Creates the node at the path of `limit`, and starts the task that keeps it.
-    pub(crate) async fn start(&self, limit: WaitLimit) -> Result<PidGuard> {
-        let alive = Arc::new(());
-        let mut task = PidTask::new(self, &limit, Arc::downgrade(&alive));
-        let held = task.create().await.map_err(|why| match why {
-            PidLoss::Taken(contents) => self.taken_error(&limit, ErrorKind::NodeExists, &contents),
-            PidLoss::Failed(err) => err,
-            PidLoss::Released => limit.error(ErrorKind::Closed),
-        })?;
-        let (state_sender, task_state) = watch::channel(TaskState::Created(held.clone()));
-        let (stop, stopped) = oneshot::channel();
-        let (writes, to_write) = mpsc::channel(1);
-        BACKGROUND
-            .spawn(task.run(held, state_sender, stopped, to_write))
-            .map_err(|why| limit.error(ErrorKind::NotSent).with_detail(why))?;
-        let path = limit.path;
-        Ok(PidGuard { path, task_state, stop, writes, alive })
-    }
-
-    /// The error that names the process with these `contents`.
-    pub(super) fn taken_error(&self, limit: &WaitLimit, kind: ErrorKind, contents: &[u8]) -> Error {
-        let shown: String = String::from_utf8_lossy(contents).chars().take(80).collect();
-        let holder = match Owner::parse(contents) {
-            _ if self.is_member => "another member has this id; each needs its own".into(),
-            Some(owner) => format!("of {owner}"),
-            None => format!("of another process: {shown:?}"),
-        };
-        limit.error(kind).with_detail(holder)
     }
 }

@@ -365,7 +365,7 @@ pub enum SetAsideReason {
 }
 
 impl SetAsideReason {
-    pub(super) fn word(self) -> &'static str {
+    fn word(self) -> &'static str {
         match self {
             SetAsideReason::Attempts => "attempts",
             SetAsideReason::Undecodable => "undecodable",

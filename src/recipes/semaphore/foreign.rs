@@ -1,4 +1,13 @@
 //! Acquires a permit in Curator's and Kazoo's layouts.
+//!
+//! In both libraries, contenders queue for a mutex, and only its holder waits for a permit:
+//!
+//! ```text
+//! Curator   <path>/locks/…   then create <path>/leases/_c_<id>-lease-N, and wait until it is within the limit
+//! Kazoo     <path>-__lock__/…   then wait until <path> has fewer children than the limit, and create <path>/<id>
+//! ```
+//!
+//! Both libraries call the node of a permit a *lease*. That is not this crate's [`Lease`](crate::Lease).
 
 use std::time::Duration;
 
@@ -24,7 +33,7 @@ const MUTEX_PATIENCE: Duration = Duration::from_secs(2);
 
 impl Semaphore {
     /// Acquires one permit as Curator does.
-    pub(crate) async fn acquire_as_curator(&self, wait: &WaitLimit) -> Result<Guard> {
+    pub(super) async fn acquire_as_curator(&self, wait: &WaitLimit) -> Result<Guard> {
         let layout = Layout::Curator;
         let found = self.checked_directory(&self.queue.conn, wait, layout).await?;
         if found.is_some_and(|found| found.names.is_empty()) {
@@ -90,7 +99,7 @@ impl Semaphore {
     }
 
     /// Acquires one permit as Kazoo does.
-    pub(crate) async fn acquire_as_kazoo(&self, wait: &WaitLimit) -> Result<Guard> {
+    pub(super) async fn acquire_as_kazoo(&self, wait: &WaitLimit) -> Result<Guard> {
         self.kazoo_directory(&self.queue.conn, wait).await?;
         let mutex = self.acquire_mutex(wait, Layout::Kazoo).await?;
         let conn = mutex.conn.clone();
@@ -102,11 +111,7 @@ impl Semaphore {
     }
 
     /// Waits for a permit as the holder of Kazoo's `mutex`.
-    pub(super) async fn wait_for_kazoo_lease(
-        &self,
-        mutex: Guard,
-        wait: &WaitLimit,
-    ) -> Result<Guard> {
+    async fn wait_for_kazoo_lease(&self, mutex: Guard, wait: &WaitLimit) -> Result<Guard> {
         let dir = &wait.path;
         let conn = mutex.conn.clone();
         let session = mutex.session().clone();
@@ -145,11 +150,7 @@ impl Semaphore {
     }
 
     /// Creates a Kazoo lease, if there is room for it.
-    pub(super) async fn create_kazoo_lease(
-        &self,
-        mutex: &Guard,
-        wait: &WaitLimit,
-    ) -> Result<Option<Waiter>> {
+    async fn create_kazoo_lease(&self, mutex: &Guard, wait: &WaitLimit) -> Result<Option<Waiter>> {
         let conn = &mutex.conn;
         let session = mutex.session();
         if !self.has_room(self.kazoo_directory(conn, wait).await?.names.len()) {
@@ -172,11 +173,7 @@ impl Semaphore {
     }
 
     /// Reads the directory of Kazoo's leases. Creates it and stores the limit if necessary.
-    pub(super) async fn kazoo_directory(
-        &self,
-        conn: &dyn Conn,
-        wait: &WaitLimit,
-    ) -> Result<Directory> {
+    async fn kazoo_directory(&self, conn: &dyn Conn, wait: &WaitLimit) -> Result<Directory> {
         let layout = Layout::Kazoo;
         loop {
             let Some(found) = self.checked_directory(conn, wait, layout).await? else {
@@ -205,7 +202,7 @@ impl Semaphore {
     }
 
     /// Reads the directory, and refuses it if it does not have `layout`. `None` if it is missing.
-    pub(super) async fn checked_directory(
+    async fn checked_directory(
         &self,
         conn: &dyn Conn,
         wait: &WaitLimit,
@@ -221,7 +218,7 @@ impl Semaphore {
 
     /// Acquires the mutex. Even a contender that may not wait tries again while a permit is free, because the
     /// holder of the mutex is then about to release it.
-    pub(super) async fn acquire_mutex(&self, wait: &WaitLimit, layout: Layout) -> Result<Guard> {
+    async fn acquire_mutex(&self, wait: &WaitLimit, layout: Layout) -> Result<Guard> {
         let dir = layout.mutex_dir(&wait.path).ok_or_else(|| wait.error(ErrorKind::BadPath))?;
         let (queue, mutex_wait) = self.queue_in(dir, layout, wait);
         if wait.may_wait {
@@ -251,7 +248,7 @@ impl Semaphore {
     }
 
     /// Returns the queue in another directory of this semaphore, and `wait` for that directory.
-    pub(super) fn queue_in(
+    fn queue_in(
         &self,
         dir: ZkPath,
         names: Layout,
@@ -265,7 +262,7 @@ impl Semaphore {
     }
 
     /// Whether a permit is free beside so many `holders`.
-    pub(super) fn has_room(&self, holders: usize) -> bool {
+    fn has_room(&self, holders: usize) -> bool {
         u32::try_from(holders).is_ok_and(|holders| holders < self.limit)
     }
 }

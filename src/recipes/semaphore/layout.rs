@@ -1,13 +1,4 @@
 //! The layouts of a `Semaphore`: how to recognize them.
-//!
-//! In both libraries, contenders queue for a mutex, and only its holder waits for a permit:
-//!
-//! ```text
-//! Curator   <path>/locks/…   then create <path>/leases/_c_<id>-lease-N, and wait until it is within the limit
-//! Kazoo     <path>-__lock__/…   then wait until <path> has fewer children than the limit, and create <path>/<id>
-//! ```
-//!
-//! Both libraries call the node of a permit a *lease*. That is not this crate's [`Lease`](crate::Lease).
 
 use crate::conn::{Conn, ConnExt, Pending};
 use crate::model::{Error, ErrorKind, Node, Read, ReadReply, Result, ZkPath};

@@ -1,7 +1,7 @@
 //! Reads the limit, the holders and the waiters of a semaphore in any layout.
 //!
 //! In Curator's and Kazoo's layouts, the node of a permit is called a *lease*, and waiters queue for a separate mutex.
-//! The module `layout` shows their nodes.
+//! The module `foreign` shows their nodes.
 
 use super::layout::Directory;
 use crate::conn::{Conn, ConnExt as _};

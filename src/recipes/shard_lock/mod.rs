@@ -87,18 +87,13 @@ const DEFAULT_WAIT_TIME: Duration = Duration::from_millis(500);
 ///
 /// Each reshard stops all workers, and assigns all ranges again. That suits a batch job. For a service that is deployed
 /// by rolling restarts, or that keeps state for its rows, copy `examples/partitions` instead. It gives 64 partitions
-/// sticky owners, but needs worker ids that survive a restart. When eight workers are restarted one by one, and each is
-/// down for 2 s, two separate runs had these results. The example's run had a pause of 2 s between two restarts.
-///
-/// | | stops of each worker, besides its restart | share of the job that is worked on |
-/// |---|---|---|
-/// | `ShardLock` | 14 | 69 % |
-/// | `examples/partitions` | 0 | 94 % |
+/// sticky owners, but needs worker ids that survive a restart. In a rolling restart, each restart stops
+/// all workers of a `ShardLock`, but no other worker of that example.
 ///
 /// # Crashes
 ///
 /// A crashed worker keeps its range until its session expires, and no range is assigned until *no* crashed holder is
-/// left. So crashes in a row extend the wait: eight kills, 10 s apart, left a range idle for 101 s. A restarted
+/// left. So each further crash within a session timeout extends the wait. A restarted
 /// process waits, too. **The other holders keep working meanwhile**, because a reshard is
 /// [requested](Shard::requested) only when all holders have shown that they are alive. For the reshard, they pause for
 /// about the [wait time](Self::with_wait_time). The limits:
@@ -144,8 +139,8 @@ impl ShardLock {
     /// time expires first decides for all.
     ///
     /// **The wait time must exceed several round trips to the servers.** Otherwise the holders of the last ranges rejoin
-    /// too late, and cause the next reshard. With zero, there were up to 39 reshards in 20 s, although no worker started
-    /// or stopped.
+    /// too late, and cause the next reshard. With zero, reshards can follow each other although no worker starts
+    /// or stops.
     #[must_use]
     pub fn with_wait_time(mut self, wait_time: Duration) -> Self {
         self.wait_time = wait_time;

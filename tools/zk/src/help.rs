@@ -276,6 +276,14 @@ mod tests {
         }
     }
 
+    /// The groups of options that the reference shows only once.
+    const SHARED_BLOCKS: [&str; 4] = [
+        "Plans and rollouts",
+        "TLS and authentication of one side",
+        "TLS for clients",
+        "Access over HTTP",
+    ];
+
     /// `BLESS=1` rewrites the page.
     #[test]
     fn the_reference_is_the_help() {
@@ -285,16 +293,42 @@ mod tests {
         );
         page += &format!("\n```text\n{}\n```\n", help("zk --help"));
         let all = all();
+        let mut shared = SHARED_BLOCKS.map(|heading| (heading, None::<String>));
         for (heading, names) in GROUPS {
             page += &format!("\n## {heading}\n");
             for top in names.split(' ') {
                 for (name, _) in all.iter().filter(|(name, _)| name.split(' ').next() == Some(top))
                 {
                     let text = help(&format!("zk {name} --help"));
-                    let own = text.rsplit_once("\n\n").unwrap().0;
+                    let mut own = text.rsplit_once("\n\n").unwrap().0.to_owned();
+                    let mut links = Vec::new();
+                    for (heading, first) in &mut shared {
+                        let block =
+                            own.split("\n\n").find(|it| it.starts_with(&format!("{heading}:")));
+                        if let Some(block) = block.map(String::from)
+                            && *first.get_or_insert(block.clone()) == block
+                        {
+                            own = own.replace(&format!("\n\n{block}"), "");
+                            links.push(format!(
+                                "[{heading}](#{})",
+                                heading.to_lowercase().replace(' ', "-")
+                            ));
+                        }
+                    }
                     page += &format!("\n### zk {name}\n\n```text\n{own}\n```\n");
+                    if !links.is_empty() {
+                        page += &format!("\nMore options: {}.\n", links.join(", "));
+                    }
                 }
             }
+        }
+        page += "\n## Shared options\n";
+        for (heading, block) in shared {
+            let block = block.unwrap();
+            page += &format!(
+                "\n### {heading}\n\n```text\n{}\n```\n",
+                block.split_once('\n').unwrap().1
+            );
         }
         let page: String = page.lines().map(|line| line.trim_end().to_string() + "\n").collect();
         let file = Path::new(env!("ZKCELLS_REPOSITORY")).join("etc/docs/reference.md");

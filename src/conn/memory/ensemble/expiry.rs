@@ -1,6 +1,4 @@
 //! Expiry in a `MemoryEnsemble`: ends sessions, and deletes ephemeral, container and TTL nodes.
-//!
-//! `Lifetime` is the lifetime of one node. `ExpiryIndex` indexes the nodes that are not persistent.
 
 use std::time::Duration;
 

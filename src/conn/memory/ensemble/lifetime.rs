@@ -90,6 +90,3 @@ impl ExpiryIndex {
         from.take_while(move |(lifetime, _)| *lifetime <= last).map(|(_, path)| path)
     }
 }
-
-/// The interval of container checks in milliseconds: ZooKeeper's default.
-pub(super) const CONTAINER_CHECK_INTERVAL: i64 = 60_000;

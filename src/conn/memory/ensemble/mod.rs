@@ -1,8 +1,7 @@
 //! `MemoryEnsemble`: an in-process stand-in for a ZooKeeper ensemble.
 //!
 //! This file has the public handle, which advances the clock and expires sessions. The nodes, sessions and
-//! watches are in `EnsembleState`, under one lock. `link` adds the methods that open connections, `frontend` those
-//! for servers.
+//! watches are in `EnsembleState`, under one lock. `link` adds the methods that open connections.
 
 pub(crate) mod access;
 pub(super) mod age;
@@ -308,27 +307,7 @@ impl MemoryEnsemble {
     pub(super) fn watch_count(&self) -> usize {
         self.state().watches.count
     }
-}
 
-impl Default for MemoryEnsemble {
-    fn default() -> Self {
-        MemoryEnsemble::new()
-    }
-}
-
-impl fmt::Display for MemoryEnsemble {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "memory({})", self.0.name)
-    }
-}
-
-impl fmt::Debug for MemoryEnsemble {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MemoryEnsemble").field("name", &self.0.name).finish_non_exhaustive()
-    }
-}
-
-impl MemoryEnsemble {
     /// Gives the ensemble local sessions.
     ///
     /// A local session cannot move to another server, and a [`MemoryConn`](crate::MemoryConn) moves at each
@@ -351,9 +330,7 @@ impl MemoryEnsemble {
         self.state().local_sessions = local_sessions;
         self
     }
-}
 
-impl MemoryEnsemble {
     /// Locks the nodes and sessions, for a server. All other users of the ensemble block until the result is dropped.
     ///
     /// ```
@@ -364,5 +341,23 @@ impl MemoryEnsemble {
     #[doc(hidden)] // For the test server, which shares the inside of the ensemble.
     pub fn lock(&self) -> impl DerefMut<Target = EnsembleState> + '_ {
         self.state()
+    }
+}
+
+impl Default for MemoryEnsemble {
+    fn default() -> Self {
+        MemoryEnsemble::new()
+    }
+}
+
+impl fmt::Display for MemoryEnsemble {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "memory({})", self.0.name)
+    }
+}
+
+impl fmt::Debug for MemoryEnsemble {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MemoryEnsemble").field("name", &self.0.name).finish_non_exhaustive()
     }
 }

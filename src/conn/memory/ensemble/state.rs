@@ -12,7 +12,6 @@ use zkcells_wire::rules::{MultiReadLimits, is_hardened};
 use super::access::{self, ClientIdentity};
 use super::clock::Clock;
 use super::events::{EventDelivery, LocalWatcher};
-use super::lifetime::CONTAINER_CHECK_INTERVAL;
 use super::local_sessions::LocalSessions;
 use super::transaction::Transaction;
 use super::tree::{DataNode, DataTree, TxnStamp};
@@ -21,6 +20,9 @@ use crate::model::{
     Children, Error, ErrorKind, Event, Identity, Lease, LeaseFrom, Moment, MultiOp, Op, Perms,
     ReadReply, Reply, Result, Session, SessionSender, Stat, TreeWatch, Watch, ZkPath, null,
 };
+
+/// The interval of container checks in milliseconds: ZooKeeper's default.
+const CONTAINER_CHECK_INTERVAL: i64 = 60_000;
 
 /// The session of a `MemoryConn`. "Local" means in-process here, and is unrelated to [`LocalSessions`].
 pub(super) struct LocalClient {

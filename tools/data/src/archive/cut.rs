@@ -24,7 +24,7 @@ use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Read, TreeWatch, ZkPath};
 
 use super::base::scan_with_base;
 use super::format::Saved;
-use super::hidden_acls::makes_partial;
+use super::partial::makes_partial;
 use super::spool::Spool;
 use super::{Archive, select};
 use crate::sources::{

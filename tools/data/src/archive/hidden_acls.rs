@@ -10,8 +10,9 @@ use std::collections::BTreeSet;
 use futures::{StreamExt as _, stream};
 use zkcells::internal::{MIRROR_SUFFIX, enclosing_copy};
 use zkcells::tree::{Entry, ScanOptions};
-use zkcells::{Conn, Error, ErrorKind, ZkPath};
+use zkcells::{Conn, Error, ZkPath};
 
+use super::partial::makes_partial;
 use crate::sources::{Source, hidden_acl};
 
 /// How many paths are checked for a copy at once.
@@ -82,14 +83,4 @@ impl HiddenAcls {
         }
         copies
     }
-}
-
-/// Whether the other roots are still read after this error of one root.
-pub fn makes_partial(err: &Error) -> bool {
-    err.is_unavailable() || err.kind() == ErrorKind::NoAuth || is_misconfigured_cell(err)
-}
-
-/// Whether `err` shows that the configuration does not lead to the nodes of its cell. Other cells may work.
-pub fn is_misconfigured_cell(err: &Error) -> bool {
-    matches!(err.kind(), ErrorKind::NoCellRoot | ErrorKind::UnknownCell | ErrorKind::Config)
 }

@@ -47,6 +47,7 @@ mod cut;
 pub(crate) mod format;
 mod hidden_acls;
 mod parents;
+mod partial;
 mod snapshot;
 mod spool;
 
@@ -65,7 +66,7 @@ use zkcells_os::files;
 pub use self::cut::{Cut, CutOptions};
 use self::format::{BackupReader, EndLine, HeaderLine, NodeLine, Saved, write_line};
 use self::hidden_acls::HiddenAcls;
-pub use self::hidden_acls::{is_misconfigured_cell, makes_partial};
+pub use self::partial::{is_misconfigured_cell, makes_partial};
 
 pub use self::format::{BackupOptions, Format};
 pub use self::snapshot::{SnapshotOptions, WrittenSnapshot, write_snapshot};
