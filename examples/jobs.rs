@@ -76,7 +76,7 @@ async fn work(
     println!("{name} has joined; the group has {} members", workers.members().await?.len());
     let storage = Semaphore::new(conn, "/thumbnails/storage", 2);
     // The loop removes a job after `Ok`. After an error it retries the job, and sets it aside after three attempts. An
-    // outage uses no attempt, so `?` is safe on any call of zkcells.
+    // outage of another cell uses no attempt, so `?` is safe on any call of zkcells.
     let run = queue.run_json(until_drained(&queue), async |job: Job, delivery| {
         let permit = storage.acquire().until(delivery.stopped()).await?;
         // The work stops if the permit or the claim is lost.

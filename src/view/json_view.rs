@@ -48,6 +48,9 @@ pub fn watch_json<T: DeserializeOwned>(
 /// If a node gets data that does not decode, for example from a newer release of your program, it keeps the last value that
 /// was decoded from it. The view logs a warning once, and [`values`](Self::values) has the reason among its failures. A node
 /// that is deleted and created again has no earlier value.
+///
+/// Only values that you have asked for are decoded. To keep the very last good value, call `get` after each of the
+/// [`changes`](Self::changes).
 #[must_use = "nodes are followed only while this exists"]
 pub struct JsonView<T> {
     nodes: WildcardView,

@@ -26,6 +26,8 @@ use crate::runtime::backoff::Backoff;
 
 /// The delays of items whose handler has met an outage, in a row.
 const OUTAGE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
+/// In an outage, a worker pauses for this fraction of an item's delay. Otherwise it would rewrite a backlog at full speed.
+const OUTAGE_PAUSE_DIVISOR: u32 = 32;
 /// The delay of an item after its first failed attempt. It doubles with each further one.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -161,7 +163,7 @@ impl Queue {
     /// // In a service: async { tokio::signal::ctrl_c().await.ok(); }
     /// let shutdown = tokio::time::sleep(std::time::Duration::from_millis(100));
     /// let run = queue.run(shutdown, async |job| {
-    ///     let width = conn.get("/app/width").await?; // an outage here uses no attempt
+    ///     let width = conn.get("/app/width").await?; // an outage of another cell uses no attempt
     ///     println!("resizing {:?} to {:?}", job.data(), width.data);
     ///     Ok(())
     /// });
@@ -175,6 +177,9 @@ impl Queue {
     /// | fails with an error of this crate that recipes outlast: an outage of any cell, a timeout, a lost guard, rejected credentials or an unknown cell | is postponed by up to 30 s, and uses no attempt |
     /// | fails with any other error | uses an attempt. It is retried after 1 s, then 2 s, and so on up to a minute, or is set aside after its [last attempt](Self::with_max_attempts) |
     /// | is still running when the claim is lost | is delivered again, and uses an attempt. **The handler is dropped** at its next await |
+    ///
+    /// If the queue's own cell is down, the item cannot be postponed. Like a crash, such an outage then costs the items in
+    /// progress one attempt, so allow several.
     ///
     /// Each failure is logged. An error of this crate is also recognized inside your own error, as its `source` or as a
     /// part of its `Display`, but not after you have turned it into a `String`. Because a timeout uses no attempt, **a job
@@ -204,8 +209,7 @@ impl Queue {
     where
         F: Future<Output = Result<(), BoxError>>,
     {
-        let take = || {
-            let this = self.clone();
+        let take = |this: Queue| {
             Wait::new("take", &self.path, async move |limit| Ok(((), this.take_one(&limit).await?)))
         };
         self.run_with(stop, take, |(), delivery| handler(delivery)).await
@@ -236,13 +240,13 @@ impl Queue {
         T: DeserializeOwned + Send,
         F: Future<Output = Result<(), BoxError>>,
     {
-        self.run_with(stop, || self.take_json(), handler).await
+        self.run_with(stop, |this| this.take_json(), handler).await
     }
 
     async fn run_with<'a, T: Send + 'a, F>(
         &self,
         stop: impl Future<Output = ()>,
-        take: impl Fn() -> Wait<'a, (T, Claim)>,
+        take: impl Fn(Queue) -> Wait<'a, (T, Claim)>,
         mut handler: impl FnMut(T, Delivery) -> F,
     ) -> Result<()>
     where
@@ -252,7 +256,9 @@ impl Queue {
         let mut outages = OUTAGE_BACKOFF;
         let mut stage = Stage::Called;
         while !stop.is_terminated() {
-            let taken = acquire_unless_stopped(&self.conn, stage, stop.as_mut(), |_| take());
+            // On that connection, a stop waits until an item whose claim is in flight has been given back.
+            let take = |conn| take(Queue { conn, ..self.clone() });
+            let taken = acquire_unless_stopped(&self.conn, stage, stop.as_mut(), take);
             let Some((value, claim)) = unconstrained(taken).await? else { break };
             stage = Stage::Established;
             let (stop_sender, signal) = watch::channel(false);
@@ -277,8 +283,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Postpones the item whose handler has failed with `err`, or sets it aside. Returns how long this worker must pause,
-    /// if the item could not be delayed.
+    /// Postpones the item whose handler has failed with `err`, or sets it aside. Returns how long this worker must pause.
     async fn give_back(
         &self,
         claim: Claim,
@@ -325,7 +330,11 @@ impl Queue {
         if !is_cancelled {
             warn!(target: "zkcells::recipes", path = path.as_str(), error, warning, "a queue item has failed");
         }
-        outcome.is_err().then_some(delay)
+        if outcome.is_err() {
+            Some(delay)
+        } else {
+            is_outage.then_some(delay / OUTAGE_PAUSE_DIVISOR)
+        }
     }
 }
 

@@ -206,3 +206,31 @@ async fn an_old_worker_leaves_newer_items_to_the_new_ones() {
     assert!(queue.take_json::<OldJob>().within(MINUTE).await.is_err());
     assert_eq!(left(&queue).await, [Some(SetAsideReason::Undecodable); 2]);
 }
+
+/// The wait for the clean-up is bounded, and the clean-up runs on another thread.
+mod real_time {
+    use zkcells::Intercept;
+    use zkcells::conn::plumbing::Op;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_stop_waits_until_an_undelivered_item_is_given_back() {
+        let conn = Arc::new(MemoryConn::new());
+        let queue = Queue::new(conn.clone(), "/jobs");
+        queue.put("job").await.unwrap();
+        conn.delay(Duration::from_millis(20));
+        let stop = Arc::new(tokio::sync::Notify::new());
+        let claimed = stop.clone();
+        let stopping = Intercept::new(conn).on(move |request| {
+            if matches!(request.op, Op::Multi(_)) {
+                claimed.notify_one();
+            }
+            None
+        });
+        let worker = Queue::new(stopping, "/jobs").with_max_attempts(1);
+        worker.run(stop.notified(), async |_| panic!("the item was delivered")).await.unwrap();
+        let items = queue.list().await.unwrap();
+        assert!(items.len() == 1 && items[0].attempts == Some(0), "{items:?}");
+    }
+}

@@ -142,7 +142,12 @@ impl NewArchive<'_> {
             return Ok(Some((path, "it has a lower zxid than in the existing file")));
         }
         // A wiped cell may have passed the saved zxid, but it cannot have a node from before the wipe.
-        let saved = last.paths.iter().chain(histories.map(|it| &it.path)).filter(is_saved_again);
+        let saved = last
+            .paths
+            .iter()
+            .filter(|it| !is_cell_root(it))
+            .chain(histories.map(|it| &it.path))
+            .filter(is_saved_again);
         let mut seen = BTreeSet::new();
         for path in saved {
             let cell = cell_of(path.as_str());
