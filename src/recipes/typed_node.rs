@@ -732,7 +732,11 @@ mod tests {
             (r#"{"port": "hunter2"}"#, "Config at line 1 column 18: expected u16"),
             (r#"{"port": "x, expected hunter2"}"#, ": expected u16"),
             (r#"{"port": 7654321}"#, ": expected u16"),
-            (r#"{"port": 1, "level": "hunter2"}"#, "column 30"),
+            (r#"{"port": 1, "level": "hunter2"}"#, ": unknown variant, expected `Low`"),
+            (
+                r#"{"port": 1, "level": "x`, expected hunter2"}"#,
+                ": unknown variant, expected `Low`",
+            ),
             (r#"{"hunter2": 1}"#, "column 10"),
             ("{}", ": missing field `port`"),
             (r#"{"port": 1, "port": 7654321}"#, ": duplicate field `port`"),

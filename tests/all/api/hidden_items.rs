@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The number of names that `src/internal.rs` exports.
-const INTERNAL_NAMES: usize = 72;
+const INTERNAL_NAMES: usize = 70;
 
 /// The number of `doc(hidden)` markers in `src`.
 const HIDDEN_MARKERS: usize = 57;

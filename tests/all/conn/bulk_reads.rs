@@ -252,7 +252,9 @@ async fn a_repeated_node_is_read_once_so_that_one_write_cannot_break_the_bound()
     proxy.clear_log();
     let repeated = conn.read_many(reads().cycle().take(1000)).await.unwrap();
     assert!(repeated.iter().flatten().eq(once.iter().flatten().cycle().take(1000)));
-    let of_data = |it: &LogEntry| matches!(it.op, Some(OpCode::MultiRead | OpCode::GetData));
+    let of_data = |it: &LogEntry| {
+        it.is_request(OpKind::Read) && matches!(it.op, Some(OpCode::MultiRead | OpCode::GetData))
+    };
     assert_eq!(proxy.log().into_iter().filter(of_data).flat_map(|it| it.paths).count(), 2);
 }
 

@@ -280,7 +280,11 @@ async fn a_scan_reads_only_the_nodes_that_the_cache_lacks() {
         assert_eq!([scan().await, scan().await], [0, 0]);
         direct.set("/svc/50", "new", Version::Any).await.unwrap();
         assert_eq!(scan().await, 1);
-        assert_eq!(spy.take(), ["read_many(1) /svc/50"]);
+        assert_eq!(
+            spy.take(),
+            ["read_many(1) /svc/0"],
+            "a request has the first path of its batch"
+        );
     }
 }
 

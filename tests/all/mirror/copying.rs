@@ -251,7 +251,12 @@ async fn an_idle_mirror_reads_no_data_after_a_first_copy_or_a_restart() {
         for side in sides {
             let reads = reads.clone();
             side.on(move |request| {
-                if matches!(request.op, Op::Get(_) | Op::ReadMany(_)) {
+                let has_get = |reads: &[zkcells::Read]| {
+                    reads.iter().any(|it| matches!(it, zkcells::Read::Get(_)))
+                };
+                if matches!(request.op, Op::Get(_))
+                    || matches!(&request.op, Op::ReadMany(all) if has_get(all))
+                {
                     reads.lock().push(request.to_string());
                 }
                 None

@@ -158,7 +158,10 @@ async fn an_event_during_a_resync_does_not_open_a_closed_descendant() {
     sites.set_acl("/config/a", denied());
     sleep(COMPARISON).await;
     drop(mirror);
-    let is_comparison = |it: &Request| matches!(it.op, Op::Children(_)) && it.path == COPY;
+    let is_comparison = |it: &Request| {
+        matches!(&it.op, Op::ReadMany(reads) if matches!(reads[0], zkcells::Read::Children(_)))
+            && it.path == COPY
+    };
     let (target, held) = hold(sites.target_conn(), Part::Reply, is_comparison);
     let _mirror = Mirror::start(sites.source_conn(), SOURCE, target, COPY).unwrap();
     held.reached("the comparison").await;

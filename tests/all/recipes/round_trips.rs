@@ -163,12 +163,12 @@ async fn a_campaign_without_a_leader_node_takes_one_round_trip() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_party_enters_a_new_barrier_in_five_round_trips() {
+async fn a_party_enters_a_new_barrier_in_four_round_trips() {
     let client = Client::new();
     let barrier = DoubleBarrier::new(client.conn.clone(), "/app/b", "own", 1);
     let enter = "create b/own, exists b/ready, children b";
     let retry = format!("create b, {enter}");
-    let expected = [enter, &retry, "get b, read_many b/own", "multi b/own", "get b/ready"];
+    let expected = [enter, &retry, "get b, read_many b/own", "multi b/own, get b/ready"];
     let _guard = client.check(barrier.enter(), &expected).await;
 }
 

@@ -108,7 +108,7 @@ fn errors_of_wrong_digests_do_not_contain_the_secret() {
         owner.create(format!("/zk/nyc/{root}/private"), "mine", private).await.unwrap();
         assert_eq!(zk.run(&["cat", &format!("/zk/nyc/{root}/private")]), done("mine"));
         let other = format!("/zk/other/{root}/private");
-        let why = "permission denied: this session authenticated only as digest:";
+        let why = "permission denied: this session authenticated only as digest:app; see zk whoami";
         for subcommand in [&["cat"][..], &["ls"], &["ls", "-R"]] {
             let line = format!("{} {other}: {why}", subcommand[0]);
             assert_eq!(zk.run(&[subcommand, &[&other]].concat()), failed(&line));

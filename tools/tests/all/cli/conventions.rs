@@ -175,7 +175,6 @@ async fn a_wildcard_where_one_node_is_expected_is_a_usage_error() {
         "barrier wait --timeout 0s @",
         "queue put @ item",
         "queue put --curator @ /zk/nyc/app/queue item",
-        "queue ls @",
         "queue requeue --all @",
         "queue work @ -- ./none",
         "create @",

@@ -18,8 +18,6 @@ struct Rotation {
     switched: Value,
     /// Step 4: new nodes admit only the new identity.
     new: Value,
-    /// Step 5, with the settings of step 4.
-    remove: &'static str,
     /// How a denial names the old identity.
     old_identity: &'static str,
 }
@@ -46,7 +44,6 @@ fn rotations(server: &Secured) -> [Rotation; 3] {
             add: "set -R auth::cdrwa",
             switched: cell(json!([app2]), creator()),
             new: cell(json!([app2]), creator()),
-            remove: "set -R auth::cdrwa",
             old_identity: "digest:app;",
         },
         Rotation {
@@ -55,7 +52,6 @@ fn rotations(server: &Secured) -> [Rotation; 3] {
             add: "add -R sasl:alice2:cdrwa",
             switched: cell(json!([alice2]), users()),
             new: cell(json!([alice2]), creator()),
-            remove: "remove -R sasl:alice",
             old_identity: "sasl:alice;",
         },
         Rotation {
@@ -64,7 +60,6 @@ fn rotations(server: &Secured) -> [Rotation; 3] {
             add: "add -R x509:CN=app2,O=example:cdrwa",
             switched: with_certificate(server, "new", subjects()),
             new: with_certificate(server, "new", creator()),
-            remove: "remove -R x509:CN=app,O=example",
             old_identity: "x509:CN=app,O=example;",
         },
     ]
@@ -125,7 +120,7 @@ async fn a_new_identity_replaces_the_old_one_without_an_outage() {
         acl(&rotation.prepared, rotation.add);
         work_together([&prepared, &switched], &top).await.unwrap();
         work_together([&switched, &new], &top).await.unwrap();
-        acl(&rotation.new, rotation.remove);
+        acl(&rotation.new, "set -R auth::cdrwa");
         work_together([&new, &new], &top).await.unwrap();
         let denial = old.get(&top).await.unwrap_err().to_string();
         assert!(denial.contains(rotation.old_identity) && denial.contains("zk whoami"), "{denial}");

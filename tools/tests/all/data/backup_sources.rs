@@ -399,20 +399,23 @@ fn a_restore_does_not_need_an_excluded_cell() {
 fn a_restore_does_not_create_a_deleted_root_beside_other_nodes() {
     let site = Site::new();
     site.zk("--server HOST create -p /apps/a/b/c saved", 0);
+    let mut files = (0..).map(|n| format!("saved{n}"));
     for (addrs, root) in [("HOST", "/apps/a"), ("HOST/apps/a", "/")] {
         site.configure_a(json!({"addrs": addrs, "root": root}));
         for path in ["/zk/a", "/zk/a/b/c"] {
-            site.zk(&format!("backup {path} -o saved"), 0);
+            let file = files.next().unwrap();
+            let restore = format!("restore {file} --yes");
+            site.zk(&format!("backup {path} -o {file}"), 0);
             site.zk("--server HOST rm -r /apps/a", 0);
-            assert!(site.zk("restore saved --yes", 1).contains("root is missing"));
+            assert!(site.zk(&restore, 1).contains("root is missing"));
             site.zk("--server HOST stat /apps/a", 1);
             site.zk("touch /zk/a", 0);
-            site.zk("restore saved --yes", 0);
+            site.zk(&restore, 0);
             assert_eq!(site.zk("cat /zk/a/b/c", 0), "saved");
         }
     }
     site.configure_a(json!({"addrs": "HOST", "root": "/typo"}));
-    assert!(site.zk("restore saved /zk/a/b/c --yes", 1).contains("root is missing"));
+    assert!(site.zk("restore saved3 /zk/a/b/c --yes", 1).contains("root is missing"));
 }
 
 #[test]

@@ -173,9 +173,11 @@ async fn a_source_that_loses_its_data_while_it_is_read_causes_no_delete() {
     for top in ["/", "/top"] {
         let source = Intercept::new(Arc::new(memory()));
         let target = memory();
-        // More than one round of a scan.
-        fill(&source, "/top", 10_000).await;
-        fill(&target, "/top", 10_000).await;
+        // More than one batch of a scan.
+        let data = zkcells::Bytes::from(vec![b'x'; 40_000]);
+        let nodes = || (0..2000).map(|n| (format!("/top/{}/{n}", n % 10), data.clone()));
+        tree::create_many(&source, nodes(), Mode::Persistent).await.unwrap();
+        tree::create_many(&target, nodes(), Mode::Persistent).await.unwrap();
         let from = at(&source, top);
         let to = at(&target, top);
         let options = SyncOptions::default();

@@ -106,6 +106,12 @@ async fn backup(source: &dyn Source) -> Archive {
     Archive::open(file.path()).unwrap()
 }
 
+/// Whether `request` lists the children of `path`.
+fn lists(request: &Request, path: &str) -> bool {
+    let is_list = |read: &Read| matches!(read, Read::Children(listed) if listed == path);
+    matches!(&request.op, Op::ReadMany(reads) if reads.iter().any(is_list))
+}
+
 /// Returns a connection to the tree of `conn` that calls `write` before each request and before each reply.
 fn busy(
     conn: &MemoryConn,
@@ -256,11 +262,9 @@ async fn large_changed_nodes_are_not_read_in_one_request() {
     let mut paths = Some(paths);
     let most = Arc::new(AtomicUsize::new(0));
     let largest = most.clone();
-    let mut lists = 0;
-    let reader = busy(&conn, move |Request { op, .. }, writer| match op {
-        Op::Children(_) => {
-            lists += 1;
-            for path in paths.take_if(|_| lists == 3).into_iter().flatten() {
+    let reader = busy(&conn, move |request, writer| match &request.op {
+        _ if lists(request, "/app/z") => {
+            for path in paths.take().into_iter().flatten() {
                 now(writer.set(path, vec![1; 500_000], Version::Any).start()).unwrap();
             }
         }
@@ -297,10 +301,8 @@ async fn a_new_acl_is_in_the_cut_although_it_raises_no_event() {
     let closed = vec![Acl::world(Perms::READ)];
     let mut new_acl = Some(closed.clone());
     // The scan has left `/app` when it lists the children of `/app/z`.
-    let mut lists = 0;
-    let reader = busy(&conn, move |Request { op, .. }, writer| {
-        lists += usize::from(matches!(op, Op::Children(_)));
-        if let Some(acl) = new_acl.take_if(|_| lists == 3) {
+    let reader = busy(&conn, move |request, writer| {
+        if let Some(acl) = new_acl.take_if(|_| lists(request, "/app/z")) {
             now(writer.set_acl("/app", acl, Version::Any).start()).unwrap();
             now(writer.set("/app/z/last", "after the ACL", Version::Any).start()).unwrap();
         }
@@ -322,8 +324,7 @@ async fn a_node_that_moves_behind_an_acl_is_not_lost_silently() {
         CreateOptions::default().with_acl(vec![Acl::digest(Perms::ALL, "ann", "secret")]);
     let mut multi = Some(Multi::new().delete(old, Version::Any).create(new, "", protected));
     let reader = Intercept::new(conn.clone()).on(move |request| {
-        let multi = multi
-            .take_if(|_| matches!(request.op, Op::Children(_)) && request.path.as_str() == last)?;
+        let multi = multi.take_if(|_| lists(request, &last))?;
         let moved = conn.multi(multi).start();
         let listed = conn.call(request.clone());
         Some(Pending::new(async { moved.await.and(listed.await) }))
