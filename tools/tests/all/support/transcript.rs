@@ -117,6 +117,9 @@ fn masked(text: &str, dir: &Path) -> String {
     let text = text.replace(&*dir.to_string_lossy(), "$DIR");
     let text = mask_change_tags(&text, "-<tag>");
     let text = ITEM_ID.replace_all(&text, "${1}_<id>-");
+    static SET_ASIDE_ID: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r"(-attempts\.)\d{10}").unwrap());
+    let text = SET_ASIDE_ID.replace_all(&text, "${1}<id>");
     let text = PLACE.replace_all(&text, "zk: backup of <servers/path>");
     let mut masked = String::new();
     let mut rest = &*text;
