@@ -284,6 +284,7 @@ impl CellReversal {
             EditState::Unknown | EditState::Applied => true,
             // The final ACL was not set, so the node may still have its temporary one.
             EditState::Pending if edit.is_later_acl() => true,
+            EditState::Reverted => matches!(edit, Edit::Delete(_)),
             _ => checks_originals && matches!(edit, Edit::Delete(_)),
         };
         let needed: Vec<_> = page.numbered().rev().filter(is_needed).collect();
@@ -302,7 +303,20 @@ impl CellReversal {
             if state == EditState::Applied {
                 self.reverts.edits.push((index, key_of(edit.path())));
             }
+            let has_restored_parent = || {
+                edit.path().parent().is_some_and(|parent| self.restored.contains(&key_of(parent)))
+            };
             match (edit, node) {
+                // Its parent has been deleted again, and comes back whole.
+                (Edit::Delete(before), Ok(None))
+                    if state == EditState::Reverted && has_restored_parent() =>
+                {
+                    self.restore(edit, before);
+                    if self.unreverted.contains(edit.path()) {
+                        self.unreverted.miss_original();
+                    }
+                }
+                _ if state == EditState::Reverted && !checks_originals => {}
                 (Edit::Delete(_), Ok(None)) if state == EditState::Reverted => {
                     self.leave(edit, "it was restored before, and has been deleted since");
                     self.unreverted.miss_original();

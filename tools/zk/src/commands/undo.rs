@@ -441,7 +441,9 @@ async fn undo_round(
     let reverted = original.rollout.reverted_edits();
     if reverted > 0 && !rollback.has_written {
         let edits = counted(reverted, "edit");
-        print_message(format!("skipping {edits} that an earlier rollback has reverted"));
+        print_message(format!(
+            "skipping {edits} that an earlier rollback has reverted, except below a node that is restored now"
+        ));
     }
     let conn = identity::connect(context, &original);
     let pins = pin_trees(context, &*conn, &mut original, args).await?;
@@ -475,7 +477,7 @@ async fn undo_round(
     {
         if is_repeat && !rollback.has_written {
             return Err(needs_review(
-                "this change was already rolled back, so a repeat would revert later writes, or restore consumed nodes",
+                "this change was already rolled back, or its undo was undone, so a repeat would revert later writes, or restore consumed nodes",
             ));
         } else if restores_consumed && listed.ending == Some(Ending::Done) {
             return Err(needs_review(COPY_GONE_NOTE));
