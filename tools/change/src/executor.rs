@@ -52,7 +52,7 @@ pub struct Consent {
     pub accepts_irreversible: bool,
     /// Whether the change proceeds if no directory for the journal can be created. See [`Execution::journal_error`].
     pub accepts_no_journal: bool,
-    /// Whether a node that is already gone needs no delete.
+    /// Whether a node that is already gone needs no delete, and no new ACL.
     pub accepts_missing: bool,
 }
 

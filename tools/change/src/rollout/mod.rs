@@ -158,7 +158,7 @@ pub struct RolloutOptions {
     /// Whether the plan is an undo. It then skips the edits that meet a conflict or are refused, and a failure does not
     /// roll it back. Default: no.
     pub is_undo: bool,
-    /// Whether the delete of a node that is already gone is skipped. Default: it is a conflict.
+    /// Whether the delete or the new ACL of a node that is already gone is skipped. Default: it is a conflict.
     pub ignores_missing: bool,
 }
 

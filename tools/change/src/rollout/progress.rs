@@ -25,7 +25,7 @@ use crate::openness::admits_others;
 /// | `Unknown` | `Applied` | the reply confirms it, or its node shows the result |
 /// | `Unknown` | `Pending` | it was refused, and no earlier request for it was lost |
 /// | `Pending` | `Applied` | it deletes an ephemeral node that is already gone |
-/// | `Pending` | `Skipped` | with `ignores_missing`, it deletes a node that is already gone |
+/// | `Pending` | `Skipped` | with `ignores_missing`, its node is already gone |
 /// | `Pending`, `Unknown` | `Skipped` | an undo or a rollback cannot write it |
 /// | `Applied` | `Reverted` | a replay finds that a rollback or an undo has finished its node |
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,12 +131,16 @@ impl CellProgress {
         self.states.get(edit).copied().unwrap_or(EditState::Pending)
     }
 
-    /// Whether `edit` is a delete that is no conflict if its node is gone. An ephemeral node may have expired.
+    /// Whether `edit` is no conflict if its node is gone. An ephemeral node may have expired.
     pub(super) fn may_be_gone(&self, edit: &Edit) -> bool {
-        matches!(edit, Edit::Delete(node) if self.ignores_missing || node.stat.is_ephemeral())
+        match edit {
+            Edit::Delete(node) => self.ignores_missing || node.stat.is_ephemeral(),
+            Edit::SetAcl { .. } => self.ignores_missing && !edit.is_later_acl(),
+            _ => false,
+        }
     }
 
-    /// Settles the deletes at `positions`, whose nodes are gone.
+    /// Settles the edits at `positions`, whose nodes are gone.
     ///
     /// With `ignores_missing`, an unsent delete is skipped, so that no rollback restores a node that another client has consumed.
     pub(super) fn settle_gone(&mut self, positions: Vec<usize>, supervisor: &dyn Supervisor) {

@@ -131,7 +131,7 @@ async fn data_under_a_private_acl_is_shown_only_on_request() {
         "set -n /zk/a/app/x {}",
         "set -n /zk/a/app/x {} --json",
         "set -n /zk/a/blind canary",
-        "patch -n /zk/a/app/x other=canary",
+        "patch -n /zk/a/app/x -c other=canary",
         "multi -n ops",
         "apply -n plan",
         "undo -n",

@@ -117,6 +117,10 @@ async fn a_second_undo_restores_what_the_first_has_not_finished() {
         ),
         (undo, 3, ""),
         (&format!("zk rm -r /zk/b/app/dir; {undo}; zk cat /zk/b/app/dir/leaf"), 0, ""),
+        // The conflict is deleted with the children that the first undo has restored.
+        (&format!("zk rm -r /zk/b/app/dir; {last} > id; zk create /zk/b/app/dir new"), 0, ""),
+        (undo, 3, ""),
+        (&format!("zk rm -r /zk/b/app/dir; {undo}; zk cat /zk/b/app/dir/leaf"), 0, ""),
         // The first undo is undone.
         (
             &format!(
@@ -132,4 +136,14 @@ async fn a_second_undo_restores_what_the_first_has_not_finished() {
             "to review this plan",
         ),
     ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recursive_acl_change_passes_nodes_that_are_gone_or_lack_the_entry() {
+    let change = "acl add -R ip:10.0.0.9:r /zk/a*/app";
+    let fleet = Fleet::start().await;
+    fleet.ok(&super::subcommands::while_asking(change, "zk rm /zk/a/app/dir/leaf"));
+    fleet.ok("zk acl get /zk/a/app/dir | grep 10.0.0.9; zk touch /zk/a/app/new
+        zk acl remove -R ip:10.0.0.9 /zk/a/app --yes; zk acl get -R /zk/a/app > acls; ! grep 10.0.0.9 acls");
+    fleet.assert_all(&[("zk acl remove -R ip:10.0.0.9 /zk/a/app --yes", 1, "lacks an entry")]);
 }

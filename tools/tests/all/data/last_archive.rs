@@ -116,7 +116,7 @@ async fn the_file_is_kept_after_the_wiped_cell_has_caught_up() {
         for _ in 0..10 {
             zk(&work, "after", "set /zk/a/app/old/a 1", 0);
         }
-        assert!(zk(&work, "after", &command, 3).contains("has only newer ones"));
+        assert!(zk(&work, "after", &command, 3).contains("has lost all saved nodes"));
     }
 }
 

@@ -195,7 +195,12 @@ async fn update_all(
 ) -> Result<(), Stop> {
     let (tops, mut failures) = target::resolve_all(context, &nodes.nodes).await;
     let conn = context.conn.clone();
-    let consent = Consent { accepts_lockouts: update.no_admin, ..Consent::default() };
+    // A subtree in use loses nodes all the time, such as the items of a queue.
+    let consent = Consent {
+        accepts_lockouts: update.no_admin,
+        accepts_missing: nodes.recursive,
+        ..Consent::default()
+    };
     let kind = ChangeKind {
         acl_origin: AclOrigin::Requested,
         subtrees: if nodes.recursive { nodes.nodes.paths.clone() } else { Vec::new() },
@@ -215,10 +220,15 @@ async fn update_all(
         scanned.clear();
     }
     failures.into_iter().for_each(|err| planner.fail(err));
+    let named: HashSet<&ZkPath> = pinned.iter().collect();
     while planner.needs_attempt() {
         // A later attempt finds nothing in `scanned`, and reads the ACLs again.
         let reads = targets.iter().map(|target| {
-            (target.path.clone(), update.edits(&*conn, target, scanned.remove(&target.path)))
+            let is_descendant = nodes.recursive && !named.contains(&target.path);
+            (
+                target.path.clone(),
+                update.edits(&*conn, target, is_descendant, scanned.remove(&target.path)),
+            )
         });
         planner.add_all(reads.collect(), Depth::Node).await;
         planner.execute(context).await?;
@@ -337,6 +347,7 @@ impl AclUpdate {
         &self,
         conn: &dyn Conn,
         target: &NodeTarget,
+        is_descendant: bool,
         scanned: Option<(Vec<Acl>, Stat)>,
     ) -> Result<Vec<Edit>, Error> {
         let path = &target.path;
@@ -348,7 +359,7 @@ impl AclUpdate {
             Err(err) if target.missing.ignores(&err) => return Ok(Vec::new()),
             found => found?,
         };
-        let acl = self.change.apply_to(path, old.clone())?;
+        let acl = self.change.apply_to(path, old.clone(), is_descendant)?;
         if !self.no_admin && !acl.iter().any(|entry| entry.perms.has(Perms::ADMIN)) {
             return Err(Error::new("", path, ErrorKind::BadArguments).with_detail(
                 "no entry would have the admin permission, so no client could change the ACL \
@@ -369,7 +380,12 @@ impl AclUpdate {
 
 impl AclEdit {
     /// Returns `list` with the change applied.
-    fn apply_to(&self, path: &ZkPath, mut list: Vec<Acl>) -> Result<Vec<Acl>, Error> {
+    fn apply_to(
+        &self,
+        path: &ZkPath,
+        mut list: Vec<Acl>,
+        is_descendant: bool,
+    ) -> Result<Vec<Acl>, Error> {
         if let AclEdit::Set(new) = self {
             return Ok(new.clone());
         }
@@ -399,7 +415,10 @@ impl AclEdit {
             AclEdit::Remove(users) => {
                 let is_named =
                     |entry: &Acl, user: &str| is_for_user(entry, user) || entry.notation() == user;
-                if !users.iter().all(|user| list.iter().any(|entry| is_named(entry, user))) {
+                // The node that the user has named shows a typo already.
+                if !is_descendant
+                    && !users.iter().all(|user| list.iter().any(|entry| is_named(entry, user)))
+                {
                     let why = "the ACL lacks an entry that is to be removed; see zk acl get";
                     return Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why));
                 }

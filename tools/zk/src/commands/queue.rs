@@ -118,7 +118,7 @@ delayed, claimed and set-aside. The time is when a delayed item is due, when an 
 was set aside, or else when it was stored. `zk cat` prints the data of a node, and
 `zk who` shows the workers that hold the claims.
 
-The node of an item that is set aside has the reason in its name, as does --json:
+The name of a set-aside item ends with -REASON.ID, and --json has the field reason:
   attempts     it has used up its attempts; the workers' logs have the errors
   undecodable  a worker could not decode its data
   rejected     a worker has set it aside before its last attempt

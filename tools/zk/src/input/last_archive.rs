@@ -101,7 +101,7 @@ impl NewArchive<'_> {
         {
             context.count_difference();
             print_message(format!(
-                "{}: {loss}, as after a wipe; if the existing file is no longer needed, move it away",
+                "{}: {loss}, as after a wipe; restore the existing file, or move it away if it is no longer needed",
                 display_name(path)
             ));
         }
@@ -156,10 +156,7 @@ impl NewArchive<'_> {
                 && seen.insert(cell)
                 && !has_ancestor_from(conn, path, saved).await?
             {
-                return Ok(Some((
-                    path,
-                    "its cell has lost all saved nodes, and has only newer ones",
-                )));
+                return Ok(Some((path, "its cell has lost all saved nodes")));
             }
         }
         Ok(None)
