@@ -13,7 +13,7 @@ mod side;
 
 use side::{Failure, Side};
 use zkcells::{Cells, ZkPath};
-use zkcells_testkit::support::round_trips::{RoundTripRig, SCENARIOS, Scenario};
+use zkcells_testkit::support::round_trips::{Operation, RoundTripRig, SCENARIOS, Scenario};
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> Result<(), Failure> {
@@ -53,7 +53,9 @@ async fn compare(
         print!("{:32} {:7} {:7}", scenario.name, scenario.limit, rig.count(scenario).await);
         for side in sides.iter_mut() {
             // Kazoo's `TreeCache` needs a minute for so many nodes, and its stalls split round trips.
-            if side.name == "Kazoo" && scenario.fixture.actions() > 1000 {
+            let is_too_slow = side.name == "Kazoo" && scenario.fixture.actions() > 1000;
+            // The other libraries run only one party.
+            if is_too_slow || matches!(scenario.operation, Operation::TwoParties) {
                 print!(" {:>14}", "-");
             } else {
                 print!(" {:14}", count_rival(rig, side, scenario).await?);

@@ -82,7 +82,7 @@ impl Fixture {
     }
 }
 
-/// All scenarios.
+/// All scenarios. The limits for 10,000 tablets have some slack, because their pace depends on measured times.
 pub const SCENARIOS: [Scenario; 19] = {
     use Fixture::{Directory, Empty, Tablets};
     const fn row(
@@ -106,14 +106,13 @@ pub const SCENARIOS: [Scenario; 19] = {
         row("queue, first put", Operation::FirstPut, Empty, 2),
         row("queue, later put", Operation::LaterPut, Empty, 1),
         row("wildcard resolve, 1,000 tablets", Operation::Resolve, Tablets(1000), 2),
-        row("wildcard resolve, 10,000 tablets", Operation::Resolve, Tablets(10_000), 11),
+        row("wildcard resolve, 10,000 tablets", Operation::Resolve, Tablets(10_000), 15),
         row("wildcard read, 1,000 tablets", Operation::ReadMatches, Tablets(1000), 3),
-        row("wildcard read, 10,000 tablets", Operation::ReadMatches, Tablets(10_000), 14),
+        row("wildcard read, 10,000 tablets", Operation::ReadMatches, Tablets(10_000), 17),
         row("view, 1,000 tablets", Operation::View, Tablets(1000), 4),
-        row("view, 10,000 tablets", Operation::View, Tablets(10_000), 14),
+        row("view, 10,000 tablets", Operation::View, Tablets(10_000), 18),
         row("tree read, 1,000 tablets", Operation::ReadTree, Tablets(1000), 9),
-        // The exact count is 45. On a busy machine, the proxy counts a few round trips twice.
-        row("tree read, 10,000 tablets", Operation::ReadTree, Tablets(10_000), 55),
+        row("tree read, 10,000 tablets", Operation::ReadTree, Tablets(10_000), 22),
     ]
 };
 
