@@ -143,7 +143,7 @@ async fn a_recursive_acl_change_passes_nodes_that_are_gone_or_lack_the_entry() {
     let change = "acl add -R ip:10.0.0.9:r /zk/a*/app";
     let fleet = Fleet::start().await;
     fleet.ok(&super::subcommands::while_asking(change, "zk rm /zk/a/app/dir/leaf"));
-    fleet.ok("zk acl get /zk/a/app/dir | grep 10.0.0.9; zk touch /zk/a/app/new
+    fleet.ok("zk acl get /zk/a/app/dir | grep 10.0.0.9; zk acl remove ip:10.0.0.9 /zk/a/app
         zk acl remove -R ip:10.0.0.9 /zk/a/app --yes; zk acl get -R /zk/a/app > acls; ! grep 10.0.0.9 acls");
     fleet.assert_all(&[("zk acl remove -R ip:10.0.0.9 /zk/a/app --yes", 1, "lacks an entry")]);
 }

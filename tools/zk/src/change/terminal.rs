@@ -271,7 +271,9 @@ pub(crate) async fn write_then(
         });
         let summary = report::summary(rollout.plan(), view);
         let gone = rollout.skipped_edits();
-        let text = if !is_undo && gone > 0 {
+        let text = if !is_undo && gone > 0 && rollout.plan().deletes() == 0 {
+            format!("done: {summary}, except {gone} that another client has deleted or moved")
+        } else if !is_undo && gone > 0 {
             format!("done: {summary}; {gone} of them by another client")
         } else if !is_undo {
             format!("done: {summary}")

@@ -213,6 +213,10 @@ async fn update_all(
         tops.iter().filter(|_| nodes.recursive).map(|it| it.path.clone()).collect();
     let scans = add_descendants(context, &nodes, tops, &mut failures);
     let ((), (targets, mut scanned)) = tokio::join!(biased; planner.pin(&pinned), scans);
+    // If one node of the subtrees has the entries that are to be removed, they have no typo.
+    let may_lack = scanned
+        .iter()
+        .any(|(path, (acl, _))| update.change.apply_to(path, acl.clone(), false).is_ok());
     // The cells below their list are pinned only later, and no read of a plan may precede its pin.
     if !planner.accepts_earlier_reads(targets.len())
         || pinned.iter().any(|path| context.is_cell_list(path))
@@ -220,14 +224,12 @@ async fn update_all(
         scanned.clear();
     }
     failures.into_iter().for_each(|err| planner.fail(err));
-    let named: HashSet<&ZkPath> = pinned.iter().collect();
     while planner.needs_attempt() {
         // A later attempt finds nothing in `scanned`, and reads the ACLs again.
         let reads = targets.iter().map(|target| {
-            let is_descendant = nodes.recursive && !named.contains(&target.path);
             (
                 target.path.clone(),
-                update.edits(&*conn, target, is_descendant, scanned.remove(&target.path)),
+                update.edits(&*conn, target, may_lack, scanned.remove(&target.path)),
             )
         });
         planner.add_all(reads.collect(), Depth::Node).await;
@@ -347,7 +349,7 @@ impl AclUpdate {
         &self,
         conn: &dyn Conn,
         target: &NodeTarget,
-        is_descendant: bool,
+        may_lack: bool,
         scanned: Option<(Vec<Acl>, Stat)>,
     ) -> Result<Vec<Edit>, Error> {
         let path = &target.path;
@@ -359,7 +361,7 @@ impl AclUpdate {
             Err(err) if target.missing.ignores(&err) => return Ok(Vec::new()),
             found => found?,
         };
-        let acl = self.change.apply_to(path, old.clone(), is_descendant)?;
+        let acl = self.change.apply_to(path, old.clone(), may_lack)?;
         if !self.no_admin && !acl.iter().any(|entry| entry.perms.has(Perms::ADMIN)) {
             return Err(Error::new("", path, ErrorKind::BadArguments).with_detail(
                 "no entry would have the admin permission, so no client could change the ACL \
@@ -379,12 +381,12 @@ impl AclUpdate {
 }
 
 impl AclEdit {
-    /// Returns `list` with the change applied.
+    /// Returns `list` with the change applied. Unless it `may_lack` them, it must have the entries to remove.
     fn apply_to(
         &self,
         path: &ZkPath,
         mut list: Vec<Acl>,
-        is_descendant: bool,
+        may_lack: bool,
     ) -> Result<Vec<Acl>, Error> {
         if let AclEdit::Set(new) = self {
             return Ok(new.clone());
@@ -415,8 +417,7 @@ impl AclEdit {
             AclEdit::Remove(users) => {
                 let is_named =
                     |entry: &Acl, user: &str| is_for_user(entry, user) || entry.notation() == user;
-                // The node that the user has named shows a typo already.
-                if !is_descendant
+                if !may_lack
                     && !users.iter().all(|user| list.iter().any(|entry| is_named(entry, user)))
                 {
                     let why = "the ACL lacks an entry that is to be removed; see zk acl get";
