@@ -18,7 +18,8 @@ pub use zkcells_test_server::Limits;
 
 pub use self::gateway::{CellCheck, Gateway, GatewayBuilder};
 pub use self::observe::recorder::record_metrics;
-pub use self::web::site::CellsOption;
+pub use self::web::login::LoginOptions;
+pub use self::web::site::{CellsOption, WebOptions};
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../etc/docs/gateway.md")]

@@ -302,8 +302,8 @@ impl Gateway {
     ///
     /// Responses contain what an anonymous client may read, or a client with the digest credentials in the header
     /// `ZooKeeper-Digest`. The `Host` of a request must be
-    /// [allowed](GatewayBuilder::with_allowed_host), except for `/healthz` and `/readyz`. The same holds for the
-    /// [login](GatewayBuilder::with_http_token_file), if there is one; a request without it gets status 401 or 403.
+    /// [allowed](crate::WebOptions::allowed_hosts), except for `/healthz` and `/readyz`. The same holds for the
+    /// [login](crate::LoginOptions), if there is one; a request without it gets status 401 or 403.
     ///
     /// In a reply of `/v1/get`, no node is older than a node of the same cell before it. The reply is not a
     /// snapshot: a write may fall between two nodes. Reads come from a [`CachedConn`](zkcells::CachedConn), and
@@ -368,7 +368,7 @@ impl Gateway {
     /// # Errors
     ///
     /// `Config`, also if a cell would get another root or an open port another cell, or if a served cell would get an
-    /// unreadable secret or a client certificate that is not [shared](GatewayBuilder::with_shared_certificates);
+    /// unreadable secret or a client certificate that is not [shared](GatewayBuilder::shares_certificates);
     /// `AddressInUse` or `Io` for a new port. After an error, the cells or certificates stay as they were, whereas a
     /// login file admits only its valid lines. The other files take effect. Further errors are logged.
     pub fn reload(&self) -> Result<(), Error> {
@@ -393,14 +393,15 @@ impl Gateway {
     ///
     /// `/readyz` fails, and the ZooKeeper ports close. Each client is disconnected when it has no request in
     /// flight, or after 5 s. It can resume its session at another gateway. Writes that use the
-    /// [journal](GatewayBuilder::with_http_writes) get 22 s to finish.
+    /// [journal](crate::WebOptions::writes) get 22 s to finish.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
     /// use zkcells_server::Gateway;
     /// use zkcells::{CellName, Cells, ConnExt, Mode, SessionOptions, ZkConn};
     /// let cells = Cells::builder().cell("nyc", "memory:").build()?;
-    /// let options = Gateway::builder(cells).with_root(CellName::new("nyc")?);
+    /// let mut options = Gateway::builder(cells);
+    /// options.root = Some(CellName::new("nyc")?);
     /// let old = options.clone().bind("127.0.0.1:0").await?;
     /// let address = old.address();
     /// let conn = ZkConn::connect(&address.to_string(), SessionOptions::default()).await?;
@@ -471,8 +472,8 @@ impl GatewayBuilder {
     ///
     /// # Errors
     ///
-    /// `UnknownCell` for the cell of [`with_root`](Self::with_root), `Config` for an invalid HTTP login or
-    /// certificate and for [HTTP writes](Self::with_http_writes), or `AddressInUse` or `Io` if the address cannot be used.
+    /// `UnknownCell` for the cell of [`root`](Self::root), `Config` for an invalid HTTP login or
+    /// certificate and for [HTTP writes](crate::WebOptions::writes), or `AddressInUse` or `Io` if the address cannot be used.
     pub async fn bind(self, address: impl ToSocketAddrs) -> Result<Gateway, Error> {
         if self.web.writes.is_some() {
             let why = "a gateway rejects writes over HTTP; use bind_only_http";
@@ -501,7 +502,7 @@ impl GatewayBuilder {
     /// # Errors
     ///
     /// As for [`bind`](Self::bind), and `Config` if a cell has a client certificate that is not
-    /// [shared](Self::with_shared_certificates).
+    /// [shared](Self::shares_certificates).
     pub async fn bind_only_http(mut self, address: impl ToSocketAddrs) -> Result<Gateway, Error> {
         let (listener, address) = socket::listen(address).await.map_err(listen_error)?;
         self.has_zookeeper_ports = false;

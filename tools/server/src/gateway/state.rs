@@ -90,7 +90,8 @@ pub(super) struct CellPort {
 
 impl Core {
     /// Starts to connect to all cells.
-    pub(super) fn start(options: GatewayBuilder) -> Result<Arc<Core>, Error> {
+    pub(super) fn start(mut options: GatewayBuilder) -> Result<Arc<Core>, Error> {
+        options.tick = options.tick.max(Duration::from_millis(1));
         let cells = options.cells.clone();
         let files = process::max_open_files().unwrap_or(u64::MAX);
         let reserved =

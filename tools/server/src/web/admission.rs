@@ -146,7 +146,7 @@ mod tests {
 
     use super::super::{monitoring, routes};
     use super::*;
-    use crate::{Gateway, GatewayBuilder};
+    use crate::{Gateway, WebOptions};
 
     const PROXY: &str = "10.0.0.1";
     const CLIENT: &str = "10.0.0.2";
@@ -161,26 +161,24 @@ mod tests {
     }
 
     impl Rig {
-        fn new(configure: impl FnOnce(GatewayBuilder, &Path) -> GatewayBuilder) -> Rig {
+        fn new(configure: impl FnOnce(&mut WebOptions, &Path)) -> Rig {
             let dir = std::env::temp_dir().join(format!("zkcells-login-{}", uuid::Uuid::new_v4()));
             fs::create_dir(&dir).unwrap();
             write(&dir.join("tokens"), "# Robots\r\nci:t0ken\r\n\r\nnameless\r\n");
             write(&dir.join("passwords"), "ann:pass:word\nbob:other\n");
             let cells = Cells::builder().cell("nyc", "memory:").build().unwrap();
-            let options = configure(
-                Gateway::builder(cells).with_http_writes(crate::CellsOption::Default),
-                &dir,
-            );
+            let mut options = Gateway::builder(cells);
+            options.web.writes = Some(crate::CellsOption::Default);
+            configure(&mut options.web, &dir);
             Rig { site: options.start_site().unwrap(), dir }
         }
 
         fn with_all_logins() -> Rig {
             Rig::new(|options, dir| {
-                options
-                    .with_http_token_file(dir.join("tokens"))
-                    .with_http_password_file(dir.join("passwords"))
-                    .with_http_user_header("X-User", [PROXY.parse().unwrap()])
-                    .with_allowed_host("zk.example")
+                options.login.token_file = Some(dir.join("tokens"));
+                options.login.password_file = Some(dir.join("passwords"));
+                options.login.user_header = Some(("X-User".into(), vec![PROXY.parse().unwrap()]));
+                options.allowed_hosts.push("zk.example".into());
             })
         }
 
@@ -244,7 +242,7 @@ mod tests {
 
     #[tokio::test]
     async fn handlers_learn_the_user_and_the_address() {
-        let open = Rig::new(|options, _| options);
+        let open = Rig::new(|_, _| {});
         for (rig, name) in [(Rig::with_all_logins(), Some("ann")), (open, None)] {
             let address = format!("{CLIENT}:4000").parse().unwrap();
             let expected = HttpUser { name: name.map(String::from), address };
@@ -278,7 +276,7 @@ mod tests {
     #[tokio::test]
     async fn only_a_trusted_proxy_can_name_the_user() {
         let rig = Rig::new(|options, _| {
-            options.with_http_user_header("X-User", [PROXY.parse().unwrap()])
+            options.login.user_header = Some(("X-User".into(), vec![PROXY.parse().unwrap()]));
         });
         let ann = ("x-user", "ann");
         for proxy in [PROXY, "::ffff:10.0.0.1"] {
@@ -308,7 +306,8 @@ mod tests {
     #[tokio::test]
     async fn only_the_named_logins_write() {
         let rig = Rig::new(|options, dir| {
-            options.with_http_token_file(dir.join("tokens")).with_http_writer("ci")
+            options.login.token_file = Some(dir.join("tokens"));
+            options.writers.push("ci".into());
         });
         // The requests are invalid, so those that pass the check get another status, and need no cell.
         for line in

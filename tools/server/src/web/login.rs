@@ -23,12 +23,17 @@ use zkcells_text::accounts::{self, AccountKind};
 const MAX_NAME_BYTES: usize = 256;
 
 /// The configured logins. Any of them admits a request; without any, all requests are admitted.
+/// A login gives no identity in the cells, and `/healthz` and `/readyz` need none.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct LoginOptions {
-    pub(crate) token_file: Option<PathBuf>,
-    pub(crate) password_file: Option<PathBuf>,
-    /// The name of the header, and the addresses of the proxies that may send it.
-    pub(crate) user_header: Option<(String, Vec<IpAddr>)>,
+pub struct LoginOptions {
+    /// A file of bearer tokens. Each line is `TOKEN` or `NAME:TOKEN`; empty lines and lines that start with `#` are ignored.
+    /// It is read again when it changes, and by [`reload`](crate::Gateway::reload). Only its owner may have write permission.
+    pub token_file: Option<PathBuf>,
+    /// The same for Basic authentication, which browsers support. Each line is `USER:PASSWORD`, not hashed.
+    pub password_file: Option<PathBuf>,
+    /// The header with a user's name, and the addresses of the proxies that may send it. They must authenticate users, and
+    /// replace a header of that name from a client.
+    pub user_header: Option<(String, Vec<IpAddr>)>,
 }
 
 impl LoginOptions {

@@ -39,17 +39,25 @@ pub enum CellsOption {
 
 /// Who may use the HTTP port, and for what.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct WebOptions {
-    /// Is set if writes are allowed. The commands that the web UI shows get this option.
-    pub(crate) writes: Option<CellsOption>,
-    /// The logins that may write; empty for all.
-    pub(crate) writers: Vec<String>,
-    /// The ACL of new nodes; empty if none is stated.
-    pub(crate) acl: Vec<Acl>,
-    /// Whether `GET /v1/traffic` is off.
-    pub(crate) hides_traffic: bool,
-    pub(crate) allowed_hosts: Vec<String>,
-    pub(crate) login: LoginOptions,
+pub struct WebOptions {
+    /// Allows writes through the web UI of [`bind_only_http`](crate::GatewayBuilder::bind_only_http). They are stored in the journal of
+    /// `zk undo`, and the commands that the web UI shows get this option.
+    ///
+    /// Every user of the port may then write the nodes that unauthenticated clients may write.
+    pub writes: Option<CellsOption>,
+    /// The logins that may write; empty for all. All other logins are read-only, and so are tokens without a name.
+    pub writers: Vec<String>,
+    /// The ACL of new nodes. If it is empty, they get the cell's `acl`, or else the ACL of a protected parent.
+    pub acl: Vec<Acl>,
+    /// Whether `GET /v1/traffic` is off, which shows the clients of a cell's servers.
+    pub hides_traffic: bool,
+    /// Allows these names as the `Host` of requests to the [HTTP port](crate::Gateway::bind_http), for example behind an ingress.
+    ///
+    /// IP addresses, `localhost` and the name of this machine are always allowed. Other names get status 403,
+    /// which prevents DNS rebinding. The names have no ports.
+    pub allowed_hosts: Vec<String>,
+    /// The logins that it requires.
+    pub login: LoginOptions,
 }
 
 /// The process in which the site runs. This is all that the site knows of a gateway.

@@ -7,6 +7,7 @@ use zkcells_server::Gateway;
 use zkcells_testkit::contract::Subject;
 use zkcells_testkit::contract_suite;
 
+use crate::support::gateway_options::GatewayOptions as _;
 use crate::support::servers::addrs;
 
 /// A real cell through a cell port of a gateway.

@@ -12,6 +12,7 @@ use zkcells_test_server::Server;
 use crate::support::existing_ensembles::{
     assert_error_explains, cells, server_in_use, server_with, top_level, wrong_entries,
 };
+use crate::support::gateway_options::GatewayOptions as _;
 use crate::support::servers::ask;
 use crate::support::until;
 

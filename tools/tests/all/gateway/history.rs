@@ -21,6 +21,7 @@ use zkcells_testkit::servers::Ensemble;
 
 use crate::support::arena::{Arena, ENOUGH, contend};
 use crate::support::clients::connect;
+use crate::support::gateway_options::GatewayOptions as _;
 use crate::support::random::{pace, random, rounds};
 use crate::support::recipes::{Recipe, all};
 use crate::support::shared::{ensemble, fault_of_server};

@@ -20,6 +20,7 @@ use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::{FaultProxy, OpKind};
 use zkcells_wire::ErrorCode;
 
+use crate::support::gateway_options::GatewayOptions as _;
 use crate::support::servers::{addrs, ask, nyc};
 use crate::support::{soon, until};
 

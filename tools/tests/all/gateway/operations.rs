@@ -22,6 +22,7 @@ use zkcells_test_server::Server;
 use zkcells_testkit::proxy::{Direction, FaultProxy};
 use zkcells_wire::{ErrorCode, OpCode, Request, Response, ServerFrame, xid};
 
+use crate::support::gateway_options::GatewayOptions as _;
 use crate::support::raw::{RawClient, Refusal, acl, add_auth, create, get, set, sync};
 use crate::support::servers::ask;
 use crate::support::table::Table;

@@ -6,6 +6,7 @@ use zkcells::{CellName, Cells};
 use zkcells_server::Gateway;
 
 use crate::support::fleet::{mixed, mixed_latches, mixed_sides};
+use crate::support::gateway_options::GatewayOptions as _;
 use crate::support::servers::nyc;
 
 /// Starts a gateway to all nodes of the cell `nyc`. Returns it with its address.

@@ -8,6 +8,7 @@ use zkcells_testkit::proxy::{FaultProxy, OpCode};
 use zkcells_wire::{ErrorCode, Request};
 
 use crate::support::clients::{PATIENT, connect};
+use crate::support::gateway_options::GatewayOptions as _;
 use crate::support::merged_reads::{queued, requests};
 use crate::support::raw::RawClient;
 use crate::support::servers::nyc;

@@ -21,6 +21,7 @@ use zkcells_server::{Gateway, GatewayBuilder};
 
 use crate::support::command::zk;
 use crate::support::fleet::package;
+use crate::support::gateway_options::GatewayOptions as _;
 use crate::support::pki::{Pki, STORE_PASSWORD, assert_verdict, refusal};
 use crate::support::secured::Secured;
 use crate::support::{soon, until};

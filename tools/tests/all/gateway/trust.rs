@@ -11,6 +11,8 @@ use zkcells::{
 use zkcells_server::Gateway;
 use zkcells_test_server::Server;
 
+use crate::support::gateway_options::GatewayOptions as _;
+
 /// Returns a server with the node `/app/config`, and the cell `nyc` whose root is `/app`.
 async fn cell() -> (Server, Cells) {
     let server = Server::memory().with_tree(r#"{"/app/config": "secret"}"#).unwrap();

@@ -3,6 +3,7 @@
 
 pub mod changes;
 pub mod command;
+pub mod gateway_options;
 pub mod transcript;
 
 pub use zkcells_testkit::support::*;

@@ -12,6 +12,7 @@ use zkcells_server::{CellsOption, Gateway, GatewayBuilder};
 use zkcells_test_server::Server;
 use zkcells_testkit::proxy::FaultProxy;
 
+use crate::support::gateway_options::GatewayOptions as _;
 use crate::support::keeper::Keeper;
 use crate::support::{soon, until};
 

@@ -15,6 +15,7 @@ use zkcells::{Acl, Cells, ConnExt as _, CreateOptions, MemoryConn, Mode, Perms, 
 use zkcells_server::{CellsOption, Gateway};
 use zkcells_test_server::Server;
 
+use crate::support::gateway_options::GatewayOptions as _;
 use crate::support::raw::ALICE;
 use crate::support::table::Table;
 use crate::support::{soon, until};

@@ -253,9 +253,10 @@ impl Fleet {
 
     fn start_gateway(&self, gateway: usize, configuration: Configuration) -> Instance {
         let process = Process::new(&self.network, gateway_host(gateway));
-        let mut options = Gateway::builder(configuration.cells()).without_top();
+        let mut options = Gateway::builder(configuration.cells());
+        options.has_top = false;
         if let Some(bytes) = configuration.cache_bytes {
-            options = options.with_cache(CacheOptions::default().with_max_bytes(bytes));
+            options.cache = CacheOptions::default().with_max_bytes(bytes);
         }
         options.process = Some(process.clone());
         let core = Core::start(options).unwrap();

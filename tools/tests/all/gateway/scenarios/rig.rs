@@ -10,6 +10,7 @@ use zkcells_test_server::Server;
 use zkcells_testkit::proxy::FaultProxy;
 use zkcells_wire::{Request, Response, ServerFrame, WatchEvent};
 
+use crate::support::gateway_options::GatewayOptions as _;
 use crate::support::raw::{RawClient, Reply, acl, create, set, sync};
 use crate::support::until;
 

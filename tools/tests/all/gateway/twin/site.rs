@@ -10,6 +10,7 @@ use zkcells_testkit::cells::fresh_root;
 use super::client::Client;
 use super::paths::Spelling;
 use crate::support::LIMIT;
+use crate::support::gateway_options::GatewayOptions as _;
 use crate::support::raw::create;
 
 /// How clients reach the cells.

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use zkcells_server::GatewayBuilder;
+use zkcells_server::LoginOptions;
 
 use super::listen_tls::ListenTlsArgs;
 
@@ -69,15 +69,11 @@ pub(super) struct LoginArgs {
 }
 
 impl LoginArgs {
-    /// Returns `options` with the logins.
-    pub(super) fn apply(&self, options: GatewayBuilder) -> GatewayBuilder {
-        let options =
-            self.http_token_file.iter().fold(options, GatewayBuilder::with_http_token_file);
-        let options =
-            self.http_password_file.iter().fold(options, GatewayBuilder::with_http_password_file);
-        match &self.http_user_header {
-            Some(name) => options.with_http_user_header(name, self.trusted_proxy.clone()),
-            None => options,
+    pub(super) fn options(&self) -> LoginOptions {
+        LoginOptions {
+            token_file: self.http_token_file.clone(),
+            password_file: self.http_password_file.clone(),
+            user_header: self.http_user_header.clone().map(|it| (it, self.trusted_proxy.clone())),
         }
     }
 

@@ -145,26 +145,25 @@ impl GatewayArgs {
 
     fn options(&self, cells: &Cells, root: Option<CellName>) -> GatewayBuilder {
         let protocol = &self.protocol;
-        let cache = CacheOptions::default()
+        let mut options = Gateway::builder(cells.clone());
+        options.cache = CacheOptions::default()
             .with_max_bytes(self.cache_bytes)
             .with_max_stale(self.max_stale)
             .with_acl_bound(self.acl_bound);
-        let options = Gateway::builder(cells.clone())
-            .with_cache(cache)
-            .with_version(protocol.version_as)
-            .with_tick(protocol.tick)
-            .with_limits(protocol.limits(GatewayBuilder::default_frame(cells)))
-            .with_max_watches(protocol.max_watches);
-        let per_address =
-            protocol.max_per_address.map(|limit| if limit == 0 { usize::MAX } else { limit });
-        let options = per_address.into_iter().fold(options, GatewayBuilder::with_max_per_address);
-        let options = root.into_iter().fold(options, GatewayBuilder::with_root);
-        let options = self.listen_tls.tls().into_iter().fold(options, GatewayBuilder::with_tls);
-        let options =
-            self.exposure.allow_host.iter().fold(options, GatewayBuilder::with_allowed_host);
-        let options =
-            if self.exposure.insecure { options.with_shared_certificates() } else { options };
-        self.traffic.apply(self.login.apply(options))
+        options.version = protocol.version_as;
+        options.tick = protocol.tick;
+        options.limits = protocol.limits(options.limits.frame);
+        options.max_watches = protocol.max_watches;
+        if let Some(limit) = protocol.max_per_address {
+            options.max_per_address = if limit == 0 { usize::MAX } else { limit };
+        }
+        options.root = root;
+        options.tls = self.listen_tls.tls();
+        options.shares_certificates = self.exposure.insecure;
+        options.web.allowed_hosts.clone_from(&self.exposure.allow_host);
+        options.web.login = self.login.options();
+        self.traffic.apply(&mut options);
+        options
     }
 }
 

@@ -48,12 +48,12 @@ impl TrafficArgs {
         self.audit_log.as_ref().is_some_and(|file| file.as_os_str() == "-")
     }
 
-    pub(super) fn apply(&self, options: GatewayBuilder) -> GatewayBuilder {
-        let options = options.with_slow_request(self.slow_request);
-        let options = self.audit_log.iter().fold(options, GatewayBuilder::with_audit_log);
-        let options = self.rate_limit.into_iter().fold(options, GatewayBuilder::with_rate_limit);
-        let sources = self.proxy_protocol_from.iter().copied();
-        let options = sources.fold(options, GatewayBuilder::with_proxy_protocol_from);
-        if self.no_top { options.without_top() } else { options }
+    pub(super) fn apply(&self, options: &mut GatewayBuilder) {
+        options.slow_request = self.slow_request;
+        options.audit_log.clone_from(&self.audit_log);
+        options.rate_limit = self.rate_limit;
+        options.proxy_protocol_sources.clone_from(&self.proxy_protocol_from);
+        options.has_top = !self.no_top;
+        options.web.hides_traffic = self.no_top;
     }
 }

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use zkcells::{CellName, Cells, Error};
-use zkcells_server::{CellsOption, Gateway, GatewayBuilder};
+use zkcells_server::{CellsOption, Gateway, WebOptions};
 
 use super::access::{ExposureArgs, LoginArgs};
 use super::listen_tls::ListenTlsArgs;
@@ -87,15 +87,19 @@ pub(super) async fn run(
 ) -> Result<u8, Error> {
     let tls = args.listen_tls.tls();
     let scheme = if tls.is_some() { "https" } else { "http" };
-    let options = args.login.apply(Gateway::builder(cells).without_top());
-    let options = if args.write { options.with_http_writes(cells_option) } else { options };
-    let options = options.with_http_acl(args.new_acl.parse().map_err(Stop::into_error)?);
-    let options = args.writers.iter().fold(options, GatewayBuilder::with_http_writer);
-    let options = if args.no_top { options } else { options.with_http_traffic() };
-    let options = root.into_iter().fold(options, GatewayBuilder::with_root);
-    let options = tls.into_iter().fold(options, GatewayBuilder::with_tls);
-    let options = args.audit_log.iter().fold(options, GatewayBuilder::with_audit_log);
-    let options = args.exposure.allow_host.iter().fold(options, GatewayBuilder::with_allowed_host);
+    let mut options = Gateway::builder(cells);
+    options.has_top = false;
+    options.root = root;
+    options.tls = tls;
+    options.audit_log.clone_from(&args.audit_log);
+    options.web = WebOptions {
+        writes: args.write.then_some(cells_option),
+        writers: args.writers.clone(),
+        acl: args.new_acl.parse().map_err(Stop::into_error)?,
+        hides_traffic: args.no_top,
+        allowed_hosts: args.exposure.allow_host.clone(),
+        login: args.login.options(),
+    };
     let gateway = options.bind_only_http(args.http).await.map_err(at(args.http))?;
     let url = format!("{scheme}://{}/", gateway.address());
     print(&format!("web UI on {url}\n"))?;
