@@ -119,7 +119,8 @@ impl Setting {
 
 /// Returns the settings of a cell, given those in its `file` and those of the `program`.
 pub(super) fn merge(mut file: SessionOptions, program: &SessionOptions) -> SessionOptions {
-    let (own, given) = (&mut file, &mut program.clone());
+    let own = &mut file;
+    let given = &mut program.clone();
     for Setting(_, _, field) in &SETTINGS {
         match *field {
             Field::Timeout(field) => *field(own) = field(given).or(*field(own)),
