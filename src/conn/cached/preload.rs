@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::entry::{Key, ReadKind};
+use super::entry::{CachedValue, Key, ReadKind};
 use super::{CacheState, Hit};
 use crate::conn::Pending;
-use crate::model::{Op, Read, ReadReply, Reply, Request, ZkPath};
+use crate::model::{Op, Read, ReadReply, Reply, Request, Stat, ZkPath};
 use crate::runtime::background::sleep;
 use crate::tree::read::BatchReader;
 
@@ -48,11 +48,26 @@ impl CacheState {
                     reader.push(Read::Exists(path), Some(&node.stat));
                 }
                 Ok(ReadReply::Children(names)) => {
-                    names.iter().for_each(|name| reader.push(Read::Get(path.child(name)), None));
+                    for child in names.iter().map(|name| path.child(name)) {
+                        let stat = self.cached_stat(&child);
+                        reader.push(Read::Get(child), stat.as_ref());
+                    }
                 }
                 // After an error, the next round reads the node.
                 _ => {}
             }
+        }
+    }
+
+    /// Returns the stat of a node that has not changed since it was cached.
+    ///
+    /// Without its size, each round would sample the level again: on a distant server, one request for each node.
+    fn cached_stat(&self, path: &ZkPath) -> Option<Stat> {
+        let key = Key { path: path.clone(), kind: ReadKind::Node };
+        let entry = self.subtrees.of(path.as_str())?.entries.get(&key)?;
+        match &entry.value {
+            CachedValue::Node(node) if entry.ticket.is_current() => Some(node.stat),
+            _ => None,
         }
     }
 

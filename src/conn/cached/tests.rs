@@ -240,6 +240,38 @@ async fn a_preload_reads_a_list_again_before_it_expires() {
 }
 
 #[tokio::test]
+async fn a_refresh_needs_no_sample_of_the_nodes_that_have_not_changed() {
+    let ensemble = MemoryEnsemble::new();
+    let other = ensemble.connect();
+    let nodes = [("/a/changed", ""), ("/a/same", "")];
+    crate::tree::create_many(&other, nodes, Mode::Persistent).await.unwrap();
+    let (sender, sent_gets) = std::sync::mpsc::channel();
+    let inner = Intercept::new(Arc::new(ensemble.connect())).on(move |request| {
+        if let Op::ReadMany(reads) = &request.op {
+            let size = if request.bulk.node_size.is_some() { "known" } else { "unknown" };
+            for read in reads.iter().filter(|read| matches!(read, Read::Get(_))) {
+                sender.send(format!("{}: {size}", read.path())).unwrap();
+            }
+        }
+        None
+    });
+    let bound = Duration::from_secs(120);
+    let conn = CachedConn::new(inner, CacheOptions::default().with_acl_bound(bound));
+    conn.watched("/").await;
+    for (name, _) in nodes {
+        let path = ZkPath::new(name).unwrap();
+        let node = CachedValue::Node(other.get(name).await.unwrap());
+        let sent = Moment::now().minus(bound / 2);
+        conn.state.store(&path, node, conn.state.subtrees.ticket(&path).unwrap(), sent);
+    }
+    conn.set("/a/changed", "longer", Version::Any).await.unwrap();
+
+    conn.state.preload(ZkPath::new("/a").unwrap()).await;
+    let gets: Vec<_> = sent_gets.try_iter().collect();
+    assert_eq!(gets, ["/a: unknown", "/a/changed: unknown", "/a/same: known"]);
+}
+
+#[tokio::test]
 async fn a_dropped_cache_ends_its_session() {
     for abandoned_reads in 0..3 {
         let (conn, other, _) = cached().await;
