@@ -137,8 +137,11 @@ pub mod null {
 
     pub use crate::model::null::{data, is_null, is_same, to_option};
 }
+// The first definition of a link wins, so these pages link to the API here, and to its source in the manual.
+#[doc = include_str!("manual_links.md")]
 #[doc = include_str!("../etc/docs/promises.md")]
 pub mod promises {}
+#[doc = include_str!("manual_links.md")]
 #[doc = include_str!("../etc/docs/limits.md")]
 pub mod limits {}
 /// The traits and types that nearly every program needs: `use zkcells::prelude::*`.
