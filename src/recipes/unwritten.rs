@@ -32,7 +32,7 @@ pub(super) async fn check_acl(
     if stored.iter().all(is_wanted) && wanted.iter().all(is_stored) {
         return Ok((stat.czxid, stat.aversion));
     }
-    let why = "this empty node has another ACL than with_acl asks for; set that ACL first";
+    let why = "the ACL of this empty node differs from with_acl; set that ACL first";
     Err(Error::new("", path, ErrorKind::InvalidAcl).with_detail(why))
 }
 

@@ -55,12 +55,12 @@ fn explain(refusal: Refusal, stored: &Json) -> String {
     let path = path.strip_prefix('.').unwrap_or(&path);
     if field.mark.get() == Mark::Altered {
         format!(
-            "this type would alter the stored value of {path:?}, which has no certain place in the new value; \
+            "this type would alter the stored value of {path:?}, and its place in the new value is unclear; \
              decode it without loss, as with a #[serde(untagged)] variant, or discard it with set"
         )
     } else {
         format!(
-            "this type does not know the field {path:?}, which has no certain place in the new value; \
+            "this type does not know the field {path:?}, and its place in the new value is unclear; \
              hold unknown fields in a #[serde(flatten)] map, or discard them with set"
         )
     }

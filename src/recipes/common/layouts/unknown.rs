@@ -94,9 +94,9 @@ fn may_be_writer(name: &str) -> bool {
 /// `Timeout` if `waiter` may not wait. Its node is then deleted.
 pub(crate) async fn wait_for(waiter: &mut Waiter, older: &UnknownContender) -> Result<()> {
     let why = match older.stat {
-        Some(_) => "has an unknown name, and counts as a holder because it is older",
+        Some(_) => "has an unknown name, and is treated as a holder because it is older",
         None => {
-            "cannot be read, and counts as a holder even if it is persistent; delete it if it is not in use"
+            "cannot be read, and is treated as a holder even if it is persistent; delete it if it is not in use"
         }
     };
     let warning = format!("{} {why}", older.path);
