@@ -64,26 +64,26 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 /// # Ok(()) }
 /// ```
 ///
-/// Data that is not a valid `T` is an error of the kind `BadData`. The error has the position, and never the
-/// data, which may be secret. A value that could not be read back is not written. JSON has `null` for NaN and
-/// infinity: such an `f64` is refused, but such an `Option<f64>` is written, and reads back as `None`.
+/// Data that is not a valid `T` causes a `BadData` error. The error shows the position of the problem but never the
+/// data, which may be secret.
+///
+/// A write fails if its value could not be read back. For example, JSON encodes NaN and infinity as `null`, so an `f64`
+/// with one of these values is rejected. An `Option<f64>` is written, but reads back as `None`.
 ///
 /// # Empty nodes
 ///
-/// A lock on this path, or the create of a child, leaves an empty node. Until that is first written,
-/// [`update`](Self::update) and `compare_and_set(None, …)` take it as missing, unless it is ephemeral. All writes fail with
-/// `InvalidAcl` if it has another ACL than [`with_acl`](Self::with_acl) asks for. Reads fail with `BadData`.
+/// Locking this path, or creating a child below it, leaves an empty node. Until that node is first written, it is
+/// called *unwritten*:
+///
+/// - [`update`](Self::update) and `compare_and_set(None, …)` treat it as missing, unless it is ephemeral.
+/// - All writes fail with `InvalidAcl` if its ACL differs from the ACL given to [`with_acl`](Self::with_acl).
+/// - Reads fail with `BadData`.
 ///
 /// # Unknown fields
 ///
-/// [`update`](Self::update), [`compare_and_set`](Self::compare_and_set) and [`update_json`](crate::Multi::update_json) write the
-/// new value as `T` encodes it, and add the stored fields that `T` does not read, with their exact text. Such a field stays
-/// under its keys, even if another object takes that place, or if `T` omits its struct as a default. In an array, it follows
-/// its unchanged element. It is deleted only with the option, map entry, variant or element that the update removes. A
-/// scalar that encodes equally before and after the update keeps its stored value in the same way, so `#[serde(other)]`
-/// does not overwrite a newer variant. If the place of either is in doubt, as in an edited element or an edited array of
-/// scalars, or if keeping it would change the new value, the write fails with `BadData` and changes nothing. A type avoids
-/// that by holding unknown fields itself, in a `#[serde(flatten)]` map.
+/// An update keeps the stored fields that `T` does not know, so an older program does not erase what a newer one has
+/// written. This applies to [`update`](Self::update), [`compare_and_set`](Self::compare_and_set) and
+/// [`update_json`](crate::Multi::update_json). Here, `Config` does not know `zone`:
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -100,28 +100,19 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 /// # Ok(()) }
 /// ```
 ///
-/// The rule has these limits:
-///
-/// - An object that moves to another key, or out of a map, leaves its unknown fields and newer variants behind. So do
-///   equal elements that are exchanged, because the JSON of the value stays the same. An internally tagged enum keeps
-///   the unknown fields of its former variant, because they stay under their keys.
-/// - Anything else that `T` loses when it decodes is overwritten, such as a newer variant in a field that `T` omits or reads
-///   through an `alias`. Rename fields with `rename`, because unknown fields below an `alias` are refused.
-/// - A flattened map does not help if `T` spells a stored scalar differently, as `Z` for `+00:00`. Editing or removing the
-///   array or element that holds it is refused, until [`set`](Self::set) has rewritten the node once. A `HashSet` with
-///   such a scalar can be refused even if it is unchanged, so use a `BTreeSet`.
-/// - A key that has `skip_deserializing` anywhere in `T` keeps no stored scalar anywhere.
-/// - A write is refused if the search for unknown fields would decode more than 256 MiB.
+/// If zkcells cannot tell where an unknown field belongs after your update, the write fails with `BadData` and changes
+/// nothing. That happens mostly when you edit an array element that has unknown fields. To avoid it, let your type hold
+/// its unknown fields in a `#[serde(flatten)]` map. The [details](Self#details-of-unknown-fields) are listed below.
 ///
 /// # Concurrent updates
 ///
 /// Give each task a clone, because clones take turns in [`update`](Self::update) instead of conflicting.
-/// [`compare_and_set`](Self::compare_and_set) and a [`set`](Self::set) of an existing node do not wait for a turn, so they
-/// can overtake updates.
+/// [`compare_and_set`](Self::compare_and_set) and a [`set`](Self::set) of an existing node do not wait for a turn, so
+/// they can overtake updates.
 ///
 /// # Start during an outage
 ///
-/// With a time limit, [`follow`](Self::follow) waits for a cell that is down:
+/// With a timeout, [`follow`](Self::follow) waits for a cell that is down:
 ///
 /// ```
 /// use std::time::Duration;
@@ -143,6 +134,40 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 ///     Ok(())
 /// }
 /// ```
+///
+/// # Details of unknown fields
+///
+/// An update writes the new value as `T` encodes it, and then adds what `T` could not represent:
+///
+/// - An unknown field keeps its exact text and its path of keys, even if the update puts another object at that path,
+///   or if `T` omits the enclosing struct because it has its default value.
+/// - In an array, an unknown field moves with its element, as long as that element is unchanged.
+/// - An unknown field is deleted only when the update removes the option, map entry, variant or element that contains
+///   it.
+/// - A scalar keeps its stored value if `T` encodes it the same before and after the update. So `#[serde(other)]` does
+///   not overwrite a variant that a newer program has written.
+///
+/// The write fails with `BadData` in these cases:
+///
+/// - The new place of an unknown field or a kept scalar is unclear, as in an edited element or an edited array of
+///   scalars.
+/// - Keeping the field or scalar would change the new value.
+/// - An unknown field is inside a field that `T` reads through an `alias`. Rename fields with `rename` instead.
+/// - The update edits or removes an array or element with a scalar that `T` spells differently, such as `Z` for a
+///   stored `+00:00`. A flattened map does not help here, but rewriting the node once with [`set`](Self::set) does. A
+///   `HashSet` with such a scalar can fail even if it is unchanged, so use a `BTreeSet`.
+/// - The search for unknown fields would decode more than 256 MiB.
+///
+/// In these cases, stored data is lost or stays in its old place, without an error:
+///
+/// - If an object moves to another key, or out of a map, its unknown fields and newer variants do not move with it. The
+///   same is true if you swap equal elements, because the JSON of the value stays the same.
+/// - If an internally tagged enum changes its variant, it keeps the unknown fields of the former variant, because they
+///   stay under their keys.
+/// - If a key has `skip_deserializing` anywhere in `T`, no stored scalar with that key is kept, in any part of the
+///   value.
+/// - Anything else that `T` loses while decoding is overwritten, such as a newer variant in a field that `T` omits or
+///   reads through an `alias`.
 pub struct TypedNode<T> {
     conn: Arc<dyn Conn>,
     path: Result<ZkPath>,
@@ -174,9 +199,10 @@ impl<T> TypedNode<T> {
         self
     }
 
-    /// Treats values that `check` rejects as bad data, in reads and writes. Its text becomes part of the error.
+    /// Treats values that `check` rejects as bad data, in reads and writes. The message that `check` returns becomes
+    /// part of the error.
     ///
-    /// For a [`LiveValue`], it runs on a helper thread. While it blocks, only that value stays behind.
+    /// For a [`LiveValue`], `check` runs on a helper thread, so a slow check delays only that value.
     #[must_use]
     pub fn with_check(
         mut self,
@@ -237,9 +263,11 @@ impl<T: DeserializeOwned> TypedNode<T> {
 
     /// Follows a node that may be missing. While it is missing, the value is `default`, and there is no error.
     ///
-    /// It returns once the node has been read or its cell has failed: within 2 s if the servers refuse connections, and
-    /// after one request's deadline if they are silent or have no quorum. Bad data, `NoAuth` and outages do not fail the call. They are in
-    /// [`LiveValue::error`], and the value is the last good one, or else `default`.
+    /// It returns once the node has been read or its cell has failed. A failure takes up to 2 s if the servers refuse
+    /// connections, and one request's deadline if they do not respond or have no quorum.
+    ///
+    /// Bad data, `NoAuth` and outages do not fail the call. [`LiveValue::error`] reports them, and the value is the
+    /// last good one, or else `default`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -321,10 +349,11 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
     ///
     /// # Errors
     ///
-    /// `BadData` if `value` is not valid. `InvalidAcl` for an [unwritten node](Self#empty-nodes) with another ACL, or
-    /// `Unsupported` if that check needs `who_am_i`, which servers before 3.7 lack. Otherwise the errors of
-    /// [`retry_change`](crate::ConnExt::retry_change). After `OutcomeUnknown`,
-    /// the value may or may not be written.
+    /// - `BadData` if `value` is not valid.
+    /// - `InvalidAcl` if the node is [unwritten](Self#empty-nodes) and has a different ACL. `Unsupported` if that check
+    ///   needs `who_am_i`, which servers before 3.7 lack.
+    /// - The errors of [`retry_change`](crate::ConnExt::retry_change). After `OutcomeUnknown`, the value may or may not
+    ///   be written.
     ///
     /// # Cancel safety
     ///
@@ -344,16 +373,19 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
         }
     }
 
-    /// Writes `value` if the node was not written since it had the stat `expected`. With `None`, the node must
-    /// be missing or [unwritten](Self#empty-nodes). A value that equals the current data is not written again. [Unknown fields](Self#unknown-fields)
-    /// are kept, and data that is no `T` is replaced.
+    /// Writes `value` if the node was not written since it had the stat `expected`. With `None`, the node must be
+    /// missing or [unwritten](Self#empty-nodes).
+    ///
+    /// A value that equals the current data is not written again. [Unknown fields](Self#unknown-fields) are kept, but
+    /// data that is not a valid `T` is replaced.
     ///
     /// Servers compare only versions. So if the node is deleted and created again during this call, and has the
     /// same version, it is overwritten. This also applies to [`update`](Self::update).
     ///
     /// # Errors
     ///
-    /// `BadVersion` if the node is not as expected. `BadData` if unknown fields cannot be kept. Otherwise the errors of [`set`](Self::set).
+    /// `BadVersion` if the node is not as expected. `BadData` if unknown fields cannot be kept. Otherwise the errors of
+    /// [`set`](Self::set).
     ///
     /// # Cancel safety
     ///
@@ -377,16 +409,16 @@ impl<T: Serialize + DeserializeOwned> TypedNode<T> {
         .await
     }
 
-    /// Replaces the value by the result of `compute`, and returns it with its stat. [Unknown fields](Self#unknown-fields)
-    /// are kept.
+    /// Replaces the value by the result of `compute`, and returns it with its stat. [Unknown
+    /// fields](Self#unknown-fields) are kept.
     ///
-    /// `compute` gets the current value, or `None` if the node is missing or [unwritten](Self#empty-nodes). It is called again after a
-    /// conflicting write. An update is never applied twice. It can overwrite a node that another client
-    /// deletes and creates again meanwhile; see [`compare_and_set`](Self::compare_and_set). As with `retry_change`,
-    /// frequent writers can starve a distant client.
+    /// `compute` gets the current value, or `None` if the node is missing or [unwritten](Self#empty-nodes). It is
+    /// called again after a conflicting write. An update is never applied twice. It can overwrite a node that another
+    /// client deletes and creates again meanwhile; see [`compare_and_set`](Self::compare_and_set). As with
+    /// `retry_change`, frequent writers can starve a distant client.
     ///
-    /// An update waits for the earlier updates of all clones, unless none of them succeeds for 10 s. That wait has no
-    /// deadline, so use `tokio::time::timeout` to limit it.
+    /// Clones take turns: an update waits for the earlier updates of all clones, and stops waiting only if none of them
+    /// succeeds for 10 s. That wait has no deadline, so use `tokio::time::timeout` to limit it.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() {
@@ -641,11 +673,13 @@ struct LastGood<T> {
 
 /// The last good value of a [`TypedNode`]. It follows the servers until its last clone is dropped.
 ///
-/// It keeps its value while the node is bad, unreadable or unreachable. After a deletion, it keeps its value, too, unless
-/// it has a [default](TypedNode::follow_or). Like any [view](crate::view), it lags behind the servers, and may skip values.
+/// It keeps its value while the node has bad data, is unreadable or is unreachable. If the node is deleted, it switches
+/// to its [default](TypedNode::follow_or) if it has one, and otherwise keeps its value. Like any [view](crate::view),
+/// it lags behind the servers, and may skip values.
 ///
-/// Servers send no event for a changed ACL, or for a write while the node is private. The views of a session
-/// [take turns](crate::view#what-a-view-shows) to find those, so a single `LiveValue` needs about 10 s.
+/// Servers send no event when an ACL changes, or for a write while this client may not read the node. The views of a
+/// session [take turns](crate::view#what-a-view-shows) checking for these changes, so a single `LiveValue` notices them
+/// after about 10 s.
 pub struct LiveValue<T> {
     path: ZkPath,
     latest: Latest<LastGood<T>>,
