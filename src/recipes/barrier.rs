@@ -53,8 +53,8 @@ use crate::tree;
 ///
 /// # Faults
 ///
-/// - If the barrier is opened and closed again at once, every client that was waiting passes; [`wait`](Self::wait) has
-///   the exception.
+/// - If the barrier is opened and immediately closed again, every client that was waiting still passes. See
+///   [`wait`](Self::wait) for the details.
 /// - Deleting the node opens the barrier, whereas overwriting its data has no effect on waiters.
 /// - If several clients open it at once, one succeeds, and the others learn that it was open.
 #[derive(Clone, Debug)]
@@ -224,8 +224,8 @@ impl Barrier {
     /// `NoNode` if it was open, or another client opened it first. `NotEmpty` if the node has children: then it
     /// is not a barrier. `OutcomeUnknown` if the reply was lost and the outcome cannot be determined.
     ///
-    /// `BadData` if the node has data that no barrier has written, and `NoAuth` if its data cannot be read. An IP address
-    /// counts as a barrier's data, because Curator writes one.
+    /// `BadData` if the node has data that no barrier has written, and `NoAuth` if its data cannot be read. An IP
+    /// address is accepted as a barrier's data, because Curator writes one.
     ///
     /// # Cancel safety
     ///
@@ -275,8 +275,8 @@ impl Barrier {
     ///
     /// # Errors
     ///
-    /// `NotSent` if no server is reached within the timeout, or without one, within the usual request deadline.
-    /// Permanent errors: `Closed`, `UnknownCell`, `AuthFailed`.
+    /// `NotSent` if no server is reached within the timeout, or within the usual request deadline if there is no
+    /// timeout. Permanent errors: `Closed`, `UnknownCell`, `AuthFailed`.
     ///
     /// # Cancel safety
     ///

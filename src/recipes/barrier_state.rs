@@ -18,7 +18,8 @@ pub enum BarrierState {
     /// A [`DoubleBarrier`](super::DoubleBarrier).
     #[non_exhaustive]
     Double {
-        /// The number of parties that the open round, or else the earliest member, expects. Other libraries store none.
+        /// The number of parties that the open round expects, or that the earliest member expects if no round is open.
+        /// Other libraries do not store it.
         parties: Option<usize>,
         /// The stat of the node that has opened the round, if a round is open.
         ready: Option<Stat>,
@@ -36,7 +37,7 @@ pub enum BarrierState {
         tolerates_failures: bool,
         /// Why it is broken, if it is.
         broken: Option<String>,
-        /// The parties that have arrived, in that order. It is empty if the barrier is broken.
+        /// The parties that have arrived, in arrival order. It is empty if the barrier is broken.
         members: Vec<BarrierParty>,
     },
 }
@@ -58,7 +59,7 @@ pub struct BarrierParty {
 }
 
 impl BarrierState {
-    /// How many of the members wait. Those that expect a different number of parties do not count.
+    /// How many members are waiting, without the members that expect a different number of parties.
     pub fn waiting(&self) -> usize {
         let BarrierState::Double { parties, members, .. } = self else {
             return self.members().len();

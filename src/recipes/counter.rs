@@ -30,7 +30,8 @@ pub enum CounterLayout {
     Text,
     /// 8 bytes, signed and big endian, as in Curator's `DistributedAtomicLong`.
     CuratorLong,
-    /// 4 such bytes, as in `DistributedAtomicInteger`, `SharedCount`, and Kazoo's `Counter` with `support_curator=True`.
+    /// 4 bytes, signed and big endian, as in `DistributedAtomicInteger`, `SharedCount`, and Kazoo's `Counter` with
+    /// `support_curator=True`.
     CuratorInteger,
 }
 
@@ -69,16 +70,17 @@ fn encode(layout: CounterLayout, value: i64) -> Option<Bytes> {
 /// The counter is one persistent node, which clients of Curator and Kazoo can share: choose their
 /// [layout](Self::with_layout). Their own adds count twice after a lost reply.
 ///
-/// An add takes two round trips. It also creates a child of the node, the receipt, and deletes it in the
-/// background. If the process exits without [closing](Conn::close) its connection, the receipt can stay until an
-/// add a day later.
+/// An add takes two round trips. It also creates a *receipt*, a child node that shows whether the add was applied, and
+/// deletes it in the background. If the process exits without [closing](Conn::close) its connection, the receipt can
+/// stay until another add cleans it up a day later.
 ///
-/// Only one add succeeds for each version of the node, so many clients slow each other down:
-/// [`reserve`](Self::reserve) ids in ranges. Clones of a counter take turns instead of colliding. An add waits for its
-/// turn without a deadline, unless no add ahead of it succeeds for 10 s.
+/// Only one add succeeds for each version of the node, so many clients slow each other down. If you need ids,
+/// [`reserve`](Self::reserve) them in ranges. Clones of a counter take turns instead of colliding: an add waits for its
+/// turn without a deadline, and stops waiting only if no add ahead of it succeeds for 10 s.
 ///
-/// Adds are not fair: a distant client always gets `Contended` while others add more often than once in its round
-/// trip. Then *all* clients must reserve ranges, or add under a [`Lock`](super::Lock), which serves them in order.
+/// Adds are not fair. A distant client always gets `Contended` while other clients add more than once during its round
+/// trip. In that case, *all* clients must reserve ranges, or add under a [`Lock`](super::Lock), which serves them in
+/// order.
 #[derive(Clone, Debug)]
 #[doc(alias = "DistributedAtomicLong", alias = "DistributedAtomicInteger", alias = "SharedCount")]
 pub struct Counter {
@@ -155,7 +157,8 @@ impl Counter {
         self.turns.run(self.change(delta)).await.map_err(|err| err.with_op("add"))
     }
 
-    /// Adds `count` in one write, and returns the numbers that were passed, as ids for the caller alone.
+    /// Adds `count` in one write, and returns the range of numbers that the counter advanced over. No other caller gets
+    /// these numbers, so you can use them as ids.
     ///
     /// Ids are unique as long as nobody decreases or deletes the counter. After an error, a new call is always
     /// safe: at worst a range stays unused.

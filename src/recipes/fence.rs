@@ -44,7 +44,8 @@ use crate::model::{
 ///
 /// The node remembers the tokens, so do not delete it.
 ///
-/// The register knows a token from its first write on. Before that, it accepts writes of an older holder.
+/// The register learns a token only when that token first writes. Until the new holder has written, the register still
+/// accepts writes from the previous holder.
 ///
 /// Based on Kleppmann, *How to do distributed locking* (2016), and the sequencers of Chubby.
 #[derive(Clone, Debug)]
@@ -106,10 +107,12 @@ impl FencedRegister {
     ///
     /// # Errors
     ///
-    /// `StaleToken`, with both tokens: the holder of `token` has lost the lock. `BadArguments` for a token of
-    /// another cell. `BadData` if the node holds something else. `OutcomeUnknown` if the reply was lost and
-    /// another write came after it, or the node could not be read again.
-    /// `Contended`, and the errors of `get` and `set`.
+    /// - `StaleToken` if the holder of `token` has lost the lock. The error shows both tokens.
+    /// - `BadArguments` for a token of another cell.
+    /// - `BadData` if the node holds something other than a register.
+    /// - `OutcomeUnknown` if the reply was lost, and either another write came after it or the node could not be read
+    ///   again.
+    /// - `Contended`, and the errors of `get` and `set`.
     ///
     /// # Cancel safety
     ///
@@ -179,9 +182,9 @@ impl FencedRegister {
 
     /// Forgets all tokens and keeps the value.
     ///
-    /// This is for an operator who has restored the lock's cell from a backup, or moves the lock to another
-    /// cell: then tokens restart at a lower value. There must be no holder of an old token: its writes would be
-    /// accepted.
+    /// Use it after you have restored the lock's cell from a backup, or when you move the lock to another cell, because
+    /// tokens then restart at a lower value. First make sure that no client still holds an old token, since its writes
+    /// would be accepted.
     ///
     /// A node with other data becomes a register with that data as its value.
     ///

@@ -180,8 +180,8 @@ impl Members {
 /// - A member is `Suspended` while its session is disconnected. An id is [not a lock](PidGuard#no-exclusion), because a
 ///   member renews no lease.
 /// - If another client overwrites a member's data, lists can show that data until the member has written its own again.
-/// - `join` checks the layout once, before it creates its node. So two layouts that begin at the same moment are
-///   noticed only by the lists.
+/// - `join` checks the layout once, before it creates its node. So if clients with different layouts join at the same
+///   moment, the conflict shows only when the members are listed.
 #[derive(Clone, Debug)]
 #[doc(alias = "GroupMember")]
 #[doc(alias = "Party")]
@@ -243,8 +243,8 @@ impl Group {
     /// If another session has `id`, it may be this process before a restart. So `join` waits for up to one and
     /// a half session timeouts for that member to disappear. It never changes the other member's node.
     ///
-    /// Do not join twice at the same time with one `id` on one connection: after a lost reply, both calls can
-    /// take the same node for their own.
+    /// Do not join twice at the same time with one `id` on one connection, because after a lost reply, both calls can
+    /// mistake the same node for their own.
     ///
     /// # Errors
     ///
@@ -353,8 +353,8 @@ impl Group {
     ///
     /// # Errors
     ///
-    /// Whatever makes the list incomplete: an unreachable cell, `NoAuth`, or `BadArguments` for a node of
-    /// another layout. [`available_members`](Self::available_members) returns the rest in these cases.
+    /// Any error that makes the list incomplete: an unreachable cell, `NoAuth`, or `BadArguments` for a node of another
+    /// layout. In these cases, [`available_members`](Self::available_members) returns the members that can be read.
     pub async fn members(&self) -> Result<Vec<Member>> {
         self.available_members().await?.complete()
     }
@@ -425,7 +425,7 @@ fn no_data_error(op: &'static str, path: &ZkPath) -> Error {
     Error::new(op, path, ErrorKind::BadArguments).with_detail(why)
 }
 
-/// A place in a [`Group`], which is kept until this is dropped.
+/// This process's membership in a [`Group`]. It lasts until it is dropped.
 ///
 /// After a session expiry or a deletion, its node is created again with the latest data. If another member has
 /// taken the id by then, the membership is [lost](PidGuard::lost). It dereferences to the guard of its node.
@@ -515,13 +515,14 @@ impl Deref for Membership {
 /// # Ok(()) }
 /// ```
 ///
-/// A cell that is unreachable or still being read is in [`Partial::failed`], and keeps its last known members.
-/// Like any [view](crate::view), the list lags behind the servers, and may miss members that it may not read.
+/// A cell that is unreachable or still being read is in [`Partial::failed`], and keeps its last known members. Like any
+/// [view](crate::view), the list lags behind the servers, and can miss members that this client has no permission to
+/// read.
 ///
 /// # Save the list for a cold start
 ///
-/// To find backends while their cell is down at the start, keep the list in a file. Replace the members of each cell
-/// that was read, and keep those of failed cells:
+/// To find backends even if their cell is down when your program starts, save the list in a file. Replace the members
+/// of each cell that was read, and keep the saved members of failed cells:
 ///
 /// ```
 /// use std::collections::BTreeMap;
@@ -567,9 +568,9 @@ impl Deref for Membership {
 /// }
 /// ```
 ///
-/// Do not keep the last list that was not empty: sessions expire in batches, so it can have only a few members. Also,
-/// when a cell recovers after more than a session timeout, its members can vanish for a few seconds, until they have
-/// joined again.
+/// Do not simply keep the last non-empty list, because sessions expire in batches, so that list can have only a few
+/// members left. Also, when a cell recovers after more than a session timeout, its members can vanish for a few
+/// seconds, until they have joined again.
 #[derive(Clone)]
 #[must_use = "members are followed only while this exists"]
 pub struct LiveMembers {
@@ -597,7 +598,8 @@ impl LiveMembers {
     ///
     /// # Errors
     ///
-    /// The error of the first cell, if no cell could be read. After an outage, the list still fills when a cell returns.
+    /// The error of the first cell, if no cell could be read. After an outage, the list still fills when a cell
+    /// recovers.
     ///
     /// # Cancel safety
     ///
@@ -614,7 +616,7 @@ impl LiveMembers {
 
     /// Returns the current list. No I/O.
     ///
-    /// Until [`next`](Self::next) has a first list, this one is empty, with a `Timeout` in [`Partial::failed`].
+    /// Until [`next`](Self::next) has its first list, the result is empty, with a `Timeout` in [`Partial::failed`].
     pub fn get(&self) -> Arc<Partial<Member>> {
         let has_ended = self.latest.has_changed().is_err();
         let mut members = self.latest.borrow().clone();
@@ -626,7 +628,8 @@ impl LiveMembers {
         members
     }
 
-    /// Returns the current list, and on later calls waits for a change. A clone continues where its original is.
+    /// Returns the current list on the first call, and waits for a change on later calls. A clone starts at the
+    /// position of its original.
     ///
     /// The first list comes when one cell has been read or has failed, so call [`ready`](Self::ready) first if you need
     /// all cells. If no cell matches, only `ready` gives a first list, which is empty.

@@ -42,10 +42,12 @@ pub enum RecipeState {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct LockState {
-    /// In queue order. If their [layouts](Contender::layout) differ, a waiter may ignore the holder. Candidates with
-    /// unknown names beside an election in `Layout::Vitess` are listed first, and have a leader of their own.
+    /// The contenders in queue order. If their [layouts](Contender::layout) differ, a waiter may ignore the holder. If
+    /// an election in `Layout::Vitess` shares its path with candidates that have unknown names, these candidates are
+    /// listed first, and have a leader of their own.
     pub contenders: Vec<Contender>,
-    /// A semaphore with contenders at the same path, if the two recipes ignore each other. That is a mistake.
+    /// A semaphore that has contenders at the same path, while the two recipes ignore each other. This is a
+    /// misconfiguration.
     pub rival: Option<SemaphoreState>,
 }
 
@@ -68,12 +70,13 @@ pub enum RecipeKind {
 ///
 /// It recognizes every [`Layout`] of a lock or a semaphore, and the elections of Flink, Spark and Tooz.
 ///
-/// **`None` does not prove that the path is free.** It is the result for a missing path and for a free lock, but also for:
+/// **`None` does not prove that the path is free.** It is the result for a missing path and for a free lock, but also
+/// for:
 ///
 /// - other recipes, such as a `QueueLock`, a queue or a group
 /// - a lock whose contenders all have names of an unknown library, although they block `acquire`
-/// - a barrier that only clients of other libraries have closed or wait at
-/// - a semaphore with a permit or a mutex that may not be read
+/// - a barrier that is closed or awaited only by clients of other libraries
+/// - a semaphore with an unreadable permit or mutex
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -95,8 +98,8 @@ pub enum RecipeKind {
 /// # Errors
 ///
 /// `BadPath`, and the errors of reads except `NoNode`. That includes `NoAuth` if `path` or a directory of candidates
-/// below it may not be listed, or if the stat of a lock's holder may not be read. Unreadable members of a double barrier
-/// are left out.
+/// below it may not be listed, or if the stat of a lock's holder may not be read. Unreadable members of a double
+/// barrier are left out.
 ///
 /// # Cancel safety
 ///

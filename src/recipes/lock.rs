@@ -34,16 +34,18 @@ use crate::model::{Acl, IntoPath, Result};
 /// # Ok(()) }
 /// ```
 ///
-/// The lock is not reentrant: two acquires of one process exclude each other, too. After a release the lock
-/// is free within half a second, unless the release [waits for earlier calls](crate::promises#order). After the death of
-/// its holder it is free within the session timeout and two server ticks.
+/// The lock is not reentrant: two acquires in one process exclude each other, too. After a release, the lock is free
+/// within half a second, unless the release [waits for earlier calls](crate::promises#order). If the holder dies, the
+/// lock is free within the session timeout plus two server ticks.
 ///
 /// You can lock the node that you write, because the lock never changes or deletes data at its path. It creates a
-/// missing path, and [removes it](super#directories) after its last use unless it has data. But the servers delete a
-/// container with its data: the `locks` of `Layout::VitessTopo`, or a path that Curator or zkcells 0.1.0 has created.
+/// missing path, and [removes it](super#directories) after its last use unless it has data. But do not store data in a
+/// container node, which the servers delete together with its data. The `locks` of `Layout::VitessTopo` is a container,
+/// and so is a path that Curator or zkcells 0.1.0 has created.
 ///
-/// The locks of Kazoo and Curator wait for this one, but their semaphores, such as `InterProcessSemaphoreMutex`, do not.
-/// Behind one of their locks, it fails until you choose [their layout](Self::with_layout).
+/// The locks of Kazoo and Curator wait for this lock, but their semaphores, such as `InterProcessSemaphoreMutex`, do
+/// not. If one of their locks is ahead in the queue, this lock fails, so choose [their layout](Self::with_layout) to
+/// share a path with them.
 ///
 /// Modelled on Vitess's `ZLocker` and the lock recipe in ZooKeeper's documentation.
 #[derive(Clone, Debug)]
@@ -64,8 +66,9 @@ impl Lock {
 
     /// Uses the node names of another library, to take turns with its clients.
     ///
-    /// The lock then waits for nodes in any layout. But Kazoo and Curator ignore each other's names, and those of the
-    /// other layouts, so **all libraries on the path must know this layout**. Mixed names are only logged.
+    /// The lock then waits for nodes in any layout. But Kazoo and Curator ignore each other's node names, and the names
+    /// of the other layouts, so **all libraries that use the path must recognize this layout**. Mixed names only cause
+    /// a warning in the log.
     ///
     /// | layout | node | shared with |
     /// |---|---|---|
@@ -77,7 +80,8 @@ impl Lock {
     /// | `Kazoo` | `2f0c…__lock__0000000007` | its `Lock`, `WriteLock` and `Election` |
     /// | `Zksync` | `_c_2f0c…-write-0000000007` | its `RWMutex` |
     ///
-    /// **No chosen layout excludes Curator's `InterProcessReadWriteLock`.** Share its path with an [`RwLock`](super::RwLock).
+    /// **No chosen layout excludes Curator's `InterProcessReadWriteLock`.** Share its path with an
+    /// [`RwLock`](super::RwLock).
     ///
     /// [`Layout`](crate::recipes::Layout#shared-lock-paths) has the limits of each layout, and the rules for unknown
     /// names.
@@ -122,11 +126,13 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// `Revoked` if another client deletes this client's node. Errors from creating the node, such as `NoAuth`,
-    /// or `NotSent` or `OutcomeUnknown` in an outage. Once the node exists, unreachable servers do not end the wait.
-    /// `BadArguments` if an older contender needs a [layout](Self::with_layout), or if the path is an `Election` in use, a
-    /// `ShardLock`, a held `QueueLock`, or a [`Semaphore`](super::Semaphore) in any layout, which includes Curator's
-    /// `InterProcessSemaphoreMutex`. With `Layout::VitessTopo`, `NoNode` if the parent of `locks` is missing.
+    /// - `Revoked` if another client deletes this client's node.
+    /// - Errors from creating the node, such as `NoAuth`, or `NotSent` or `OutcomeUnknown` in an outage. Once the node
+    ///   exists, unreachable servers do not end the wait.
+    /// - `BadArguments` if an older contender needs a [layout](Self::with_layout), or if the path belongs to another
+    ///   recipe: an `Election` in use, a `ShardLock`, a held `QueueLock`, or a [`Semaphore`](super::Semaphore) in any
+    ///   layout, which includes Curator's `InterProcessSemaphoreMutex`.
+    /// - `NoNode` with `Layout::VitessTopo`, if the parent of `locks` is missing.
     ///
     /// # Cancel safety
     ///
@@ -144,7 +150,8 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// Same as [`acquire`](Self::acquire), except that an outage ends the call with [these errors](Wait#calls-that-may-not-wait).
+    /// Same as [`acquire`](Self::acquire), except that an outage ends the call with [these
+    /// errors](Wait#calls-that-may-not-wait).
     ///
     /// # Cancel safety
     ///
@@ -157,8 +164,8 @@ impl Lock {
     ///
     /// # Errors
     ///
-    /// The errors of `children`, except `NoNode`: a missing path has no contenders. `NoAuth` if a holder's stat may
-    /// not be read; such a waiter is left out.
+    /// The errors of `children`, except `NoNode`: a missing path has no contenders. `NoAuth` if this client may not
+    /// read the stat of a holder. An unreadable waiter is left out instead.
     pub async fn contenders(&self) -> Result<Vec<Contender>> {
         let dir = self.queue.dir.clone().map_err(|err| err.with_op("contenders"))?;
         contenders(&self.queue.conn, dir).await

@@ -47,20 +47,24 @@
 //! | [`DoubleBarrier`] | yes | `DistributedDoubleBarrier` | `DoubleBarrier` | has none |
 //! | [`CyclicBarrier`] | has none | has none | has none | no: its two versions are not even compatible with each other |
 //!
-//! The tests run clients of Curator and Kazoo against these recipes. zksync uses the same layout. In a double
-//! barrier, clients of other libraries have three limits. They do not store how many parties they expect.
-//! They do not count again if the last party dies before it creates `ready`. They accept a stale `ready`. So
-//! with them, begin a round only after all parties have left the previous one. Kazoo's `DoubleBarrier` checks
-//! its path once and does not report when it cannot enter: create a new one for each round, and check
-//! `participating`.
+//! In a double barrier, clients of other libraries have three limits: they do not store how many parties they expect,
+//! they do not count the parties again if the last party dies before it creates `ready`, and they accept a stale
+//! `ready`. So if you share a barrier with them, begin a round only after all parties have left the previous round.
+//!
+//! Kazoo's `DoubleBarrier` checks its path only once, and does not report when it cannot enter. Create a new one for
+//! each round, and check its `participating`.
+//!
+//! Compatibility is tested with real Curator and Kazoo clients. zksync uses the same layout.
 //!
 //! # What a guard promises
 //!
-//! A guard is a [`Lease`](crate::Lease) on its node, a fencing token and a way to release. Until
-//! [`Lease::valid_until`](crate::Lease::valid_until) no other client is granted the same thing, whatever the
-//! network and the servers do. Without a committed renewal in time, the guard is lost; once lost it stays lost.
-//! With default settings, guards survive an outage of 8 s. A guard cannot detect a pause of this process
-//! between a check of the guard and the next step. There are two defenses, the stronger first:
+//! A guard combines a [`Lease`](crate::Lease) on its node, a fencing token and a way to release. Until
+//! [`Lease::valid_until`](crate::Lease::valid_until), no other client is granted the same thing, whatever the network
+//! and the servers do. If no renewal is committed by then, the guard is lost, and it stays lost. With default settings,
+//! guards survive an outage of 8 s.
+//!
+//! Your process can be paused between checking its guard and acting on the result, and the guard cannot detect that.
+//! There are two defenses, the stronger first:
 //!
 //! 1. [`Grant::multi`], for writes in the same cell: the servers check the lock.
 //! 2. [`Grant::token`], for a resource that can remember the newest token: [`FencedRegister`] is one. Any
@@ -70,32 +74,42 @@
 //!
 //! # What it costs
 //!
-//! An uncontended lock costs three requests in two round trips: create and list together, then delete. It takes
-//! one more round trip if its directory is missing, so keep a `Lock` that you use often. A waiter costs
-//! two watches and wakes up once, when its turn comes. All guards of a session together cost one
-//! committed write every twelfth of the session timeout: with the default of 30 s, 0.4 writes a second for each
-//! process and cell with a guard. Nothing is renewed for waiters, PID nodes or members. An unsuccessful `try_acquire`
-//! costs two reads and a `sync`, which is a commit.
+//! - An uncontended lock costs three requests in two round trips: create and list together, then delete. It takes one
+//!   more round trip if its directory is missing, so keep a `Lock` that you use often.
+//! - A waiter costs two watches and wakes up once, when its turn comes.
+//! - All guards of a session share one renewal, which is a committed write every twelfth of the session timeout. With
+//!   the default of 30 s, a process writes 0.4 times a second to each cell in which it has a guard. Nothing is renewed
+//!   for waiters, PID nodes or group members.
+//! - An unsuccessful `try_acquire` costs two reads and a `sync`, which is a commit.
 //!
 //! # Directories
 //!
-//! Locks, elections and double barriers create a missing directory as a persistent node, so data that you store in it
-//! stays. When the recipe, its clones and their guards are all dropped, the connection removes that directory in the
-//! background, if it is still the same node and nobody has set its data or ACL. If it has contenders, or the cell is
-//! down, the connection tries again about once a minute. [`close`](crate::Conn::close) makes a last attempt, even for a
-//! recipe that is not dropped, so a short program leaves no directory if it releases and then closes.
+//! Locks, elections and double barriers create their directory if it is missing. It is a persistent node, so data that
+//! you store in it stays.
 //!
-//! To keep a directory, create it before you use the recipe. A create, [`ensure_path`](crate::tree::ensure_path) or
-//! `retry_change` of its path keeps it later, too, but only on the connection that has created the directory. On any
-//! other, it finds the node and leaves no trace, so the node is still removed. These also stay:
+//! When the recipe, its clones and their guards are all dropped, the connection that created the directory removes it
+//! in the background, provided that it is still the same node and nobody has set its data or ACL. If the directory has
+//! contenders, or the cell is down, the connection tries again about once a minute. [`close`](crate::Conn::close) makes
+//! a last attempt, even if the recipe is not dropped yet. So a short program leaves no directory behind if it releases
+//! its guards and then closes the connection.
 //!
-//! - missing ancestors, and the path of a semaphore, or of an election with a node `leader`;
-//! - a directory that has a child of the application when the connection tries to remove it;
-//! - a directory whose creator exits while the lock is held or awaited, exits without `close`, or may not delete it;
-//! - the directory of `Layout::Kazoo`, and of an election in `Layout::VitessTopo`, because their clients rely on it;
-//! - in Vitess's layouts, a directory whose creator's session was interrupted, because a new one would repeat names.
+//! To keep a directory, create it before you use the recipe. You can also keep it afterwards, with a create,
+//! [`ensure_path`](crate::tree::ensure_path) or `retry_change` of its path, but only on the connection that created the
+//! directory. On any other connection, these calls find the node and leave no trace, so the node is still removed.
 //!
-//! A path that Curator has created is a container, which the servers delete with its data. No client can detect that.
+//! The connection does not remove:
+//!
+//! - the ancestors that it created, the path of a semaphore, or the path of an election with a node `leader`;
+//! - a directory in which your application has a child node at the time of the removal;
+//! - a directory whose creator exits while the lock is held or awaited, exits without `close`, or lacks the permission
+//!   to delete it;
+//! - the directory of `Layout::Kazoo`, or of an election in `Layout::VitessTopo`, because their clients rely on it;
+//! - in Vitess's layouts, a directory whose creator's session was interrupted, because a new directory would repeat
+//!   node names.
+//!
+//! If Curator created the path, it is a container node, which the servers delete together with its data once it is
+//! empty. No client can detect that a node is a container, so create a shared path yourself before you store data in
+//! it. Directories from older releases can be containers, too; the changelog has the upgrade step.
 //!
 //! # Common rules
 //!
@@ -105,18 +119,20 @@
 //! - This client's node is deleted however a call ends: dropped futures and guards are cleaned up in the
 //!   background, as long as the session is alive. If the process exits first, its nodes are deleted when the
 //!   session expires.
-//! - A recipe does not overwrite or delete foreign data at its path: it keeps the data, or fails. Only
-//!   [`TypedNode::set`] and [`TypedNode::compare_and_set`] replace data in another format. But a [`QueueLock`] deletes
-//!   the node that it is given, and [`Barrier::unset`] a node with an IP address as its data, as Curator writes it.
+//! - A recipe does not overwrite or delete foreign data at its path: it keeps the data, or fails. The exceptions are
+//!   [`TypedNode::set`] and [`TypedNode::compare_and_set`], which replace data in another format; a [`QueueLock`],
+//!   which deletes the node that you give it; and [`Barrier::unset`], which deletes a node whose data is an IP address,
+//!   because Curator's barriers look like that.
 //! - A lock or leadership does not outlive its session. Each call documents whether its wait continues in the
 //!   next session.
-//! - A session has room for about 1 MB of guards' paths, such as 8,000 locks at paths of 40 bytes. More need a larger
-//!   [`max_request`](crate::SessionOptions::with_max_request) and `jute.maxbuffer`.
-//!   Each guard watches its node, and after a reconnect, calls wait until all watches are set again.
-//! - An older ephemeral child with an unknown name that ends in ten digits counts as a holder, which the default
-//!   layout refuses; see [shared lock paths](crate::recipes::Layout#shared-lock-paths).
-//!   Other foreign children are ignored, except that semaphores refuse the paths of locks and groups, and locks refuse
-//!   the paths of semaphores. If another client deletes this client's node, the guard reports it.
+//! - The paths of one session's guards can total about 1 MB, which is 8,000 locks at paths of 40 bytes. For more, raise
+//!   [`max_request`](crate::SessionOptions::with_max_request) and `jute.maxbuffer`. Each guard watches its node, and
+//!   after a reconnect, calls wait until all watches are set again.
+//! - If another client deletes this client's node, the guard reports it.
+//! - Recipes ignore foreign children of their path, with two exceptions. First, an older ephemeral child with an
+//!   unknown name that ends in ten digits is treated as a holder, and a recipe in the default layout fails instead of
+//!   waiting for it; see [shared lock paths](crate::recipes::Layout#shared-lock-paths). Second, semaphores refuse the
+//!   paths of locks and groups, and locks refuse the paths of semaphores.
 //! - Run recipes on the source of a [mirror](crate::mirror), not on a copy or through a
 //!   [`GlobalConn`](crate::GlobalConn).
 //!
@@ -131,21 +147,22 @@
 //! - When a `run` is stopped, a holder releases, and a waiter waits up to 2 s until its node is deleted. The next
 //!   contender then acquires.
 //! - `Election::run` and `ShardLock::run` repeat their work after a loss even if the work has deleted its own node.
-//! - Work that never yields is not notified of a shutdown, but `lost()` and `stopped()` still report its loss, because
-//!   they read the clock. Put them first in a `biased` `select!`, because Tokio never polls a branch behind one that is
-//!   always ready.
-//! - A server that cannot write, because its disk is full or it has lost its leader, counts as unreachable.
-//! - Restoring a data directory also restores its ephemeral nodes, so a released lock blocks its waiters until its
-//!   session ends.
-//! - A lock's path is a container if Curator or zkcells 0.1 has created it, and the servers delete a
-//!   container with its data. To store data at such a shared path, create the node first.
-//! - The removal of an unused directory cannot check its ACL atomically. So it misses an ACL that is set in the same
-//!   round trip. If the reply to the directory's create was lost, an empty node that another client has just created
-//!   counts as that directory. After a longer outage, it does so only if it has had a child.
-//! - A lock with the default names identifies its directory exactly, with a child `probe-…` that exists for two round
-//!   trips. Double barriers and other layouts would take that child for a member, so they compare the number of creates
-//!   instead. If another client replaces their directory during the removal, and creates as many children in the new
-//!   node, that node is deleted with its data.
+//! - Work that never yields is not notified of a shutdown. But `lost()` and `stopped()` still report a lost guard,
+//!   because they read the clock. Put them first in a `biased` `select!`, because Tokio never polls a branch behind one
+//!   that is always ready.
+//! - A server that cannot write, because its disk is full or it has lost its leader, is treated as unreachable.
+//! - Restoring a server's data directory also restores its ephemeral nodes, so a lock that was already released blocks
+//!   its waiters until the former holder's session ends.
+//! - The removal of an unused directory cannot check the ACL atomically, so it misses an ACL that is set in the same
+//!   round trip.
+//! - If the reply to the create of a directory is lost, the connection can mistake an empty node that another client
+//!   has just created for its own directory, and remove it later. After a longer outage, it makes that mistake only if
+//!   the node has had a child.
+//! - Before a directory is removed, the connection checks that it is still the same node. For a lock with the default
+//!   names, this check is exact, and uses a child `probe-…` that exists for two round trips. Double barriers and other
+//!   layouts would mistake that child for a member, so they compare how many children have been created instead. If
+//!   another client replaces their directory during the removal, and creates the same number of children in the new
+//!   node, the new node is deleted with its data.
 //!
 //! # Rare cases of queues, counters and barriers
 //!

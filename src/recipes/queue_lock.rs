@@ -56,7 +56,8 @@ const OP: &str = "queue_lock";
 /// How often an abandoned wait tries to find its node in order to delete it.
 const MAX_CLEANUP_ATTEMPTS: usize = 100;
 
-/// A lock for which an existing node queues among its siblings. The node's "turn" is its time as the holder.
+/// A lock for which you create the queue node yourself. The node waits among its siblings, in the order of their names,
+/// and its *turn* is the time in which it holds the lock.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -74,9 +75,9 @@ const MAX_CLEANUP_ATTEMPTS: usize = 100;
 ///
 /// Two waits for the same node share one turn: both return with the same token.
 ///
-/// The first call of `acquire` takes ownership of the node: it is deleted if the wait fails or is dropped, and
-/// when the guard is released. [`turn`](Self::turn) leaves the node to the caller. If the process exits before that, a
-/// persistent node stays, and blocks the queue until it is deleted.
+/// The first call of `acquire` takes ownership of the node, and deletes it when the guard is released, or if the wait
+/// fails or is dropped. With [`turn`](Self::turn), you delete the node yourself. If the process exits before the
+/// deletion, a persistent node stays, and blocks the queue until it is deleted.
 ///
 /// A wait continues after the session has expired if the node is persistent. An ephemeral node is gone by
 /// then, and the wait ends with `SessionExpired`: create another node, and wait for its turn.
@@ -110,13 +111,14 @@ impl QueueLock {
     ///
     /// # Errors
     ///
-    /// `NoNode` if there is no such node. `Revoked` if another client deletes it during the wait.
-    /// `BadArguments` for an ephemeral node of another session: this connection cannot prove that the session
-    /// is alive. `SessionExpired`. `NoAuth` without `WRITE` on the queue. Once the node is found, unreachable
-    /// servers do not end the wait.
+    /// - `NoNode` if the node does not exist, and `Revoked` if another client deletes it during the wait.
+    /// - `BadArguments` for an ephemeral node of another session, because this connection cannot verify that the
+    ///   session is alive.
+    /// - `NoAuth` without the permission `WRITE` on the parent, and `SessionExpired`.
+    /// - `BadData` if the parent has other data, which the record of the turn would overwrite, and `BadArguments` if
+    ///   the parent has contenders of a [`Lock`](super::Lock). In these two cases, a persistent node is not deleted.
     ///
-    /// `BadData` if the parent has other data, which the record of the turn would overwrite. `BadArguments` if it
-    /// has contenders of a [`Lock`](super::Lock). A persistent node is not deleted in these cases.
+    /// Once the node is found, unreachable servers do not end the wait.
     ///
     /// # Cancel safety
     ///
@@ -139,8 +141,9 @@ impl QueueLock {
     ///
     /// # Errors
     ///
-    /// Same as [`acquire`](Self::acquire), except that an outage ends the call with [these errors](Wait#calls-that-may-not-wait).
-    /// After `NotSent` or `Timeout`, the node stays, and may have the turn already, so try again or delete it.
+    /// Same as [`acquire`](Self::acquire), except that an outage ends the call with [these
+    /// errors](Wait#calls-that-may-not-wait). After `NotSent` or `Timeout`, the node stays, and may have the turn
+    /// already, so try again or delete it.
     ///
     /// # Cancel safety
     ///

@@ -63,8 +63,8 @@ use crate::recipes::common::Grant;
 /// # Ok(()) }
 /// ```
 ///
-/// The lock is not reentrant. It costs as much as a [`Lock`](super::Lock), and becomes free as quickly after a
-/// release or the death of a holder. The locks of Kazoo and Curator wait for it, even their readers for its readers.
+/// The lock is not reentrant. It costs as much as a [`Lock`](super::Lock), and becomes free as quickly after a release
+/// or the death of a holder. The locks of Kazoo and Curator wait for it, and their readers wait even for its readers.
 ///
 /// Modelled on zksync's `RWMutex`.
 #[derive(Clone, Debug)]
@@ -88,8 +88,9 @@ impl RwLock {
     /// fails with `BadArguments`.
     ///
     /// **The other clients must use their read-write lock, too.** With a layout, this lock does not exclude Curator's
-    /// `InterProcessMutex`, and its readers do not exclude Kazoo's `Lock`. A [`Lock`](super::Lock) of this crate counts
-    /// as a writer, but Curator's `InterProcessReadWriteLock` ignores it in every chosen layout.
+    /// `InterProcessMutex`, and its readers do not exclude Kazoo's `Lock`. A [`Lock`](super::Lock) of this crate is
+    /// treated as a writer, but Curator's `InterProcessReadWriteLock` ignores that `Lock` in every layout except the
+    /// default.
     #[must_use]
     pub fn with_layout(mut self, layout: Layout) -> Self {
         let supported = [Layout::Zksync, Layout::Curator, Layout::Kazoo];
@@ -157,7 +158,8 @@ impl RwLock {
     ///
     /// # Errors
     ///
-    /// Same as [`read`](Self::read), except that an outage ends the call with [these errors](Wait#calls-that-may-not-wait).
+    /// Same as [`read`](Self::read), except that an outage ends the call with [these
+    /// errors](Wait#calls-that-may-not-wait).
     ///
     /// # Cancel safety
     ///
@@ -199,7 +201,8 @@ impl RwLock {
     ///
     /// # Errors
     ///
-    /// Same as [`read`](Self::read), except that an outage ends the call with [these errors](Wait#calls-that-may-not-wait).
+    /// Same as [`read`](Self::read), except that an outage ends the call with [these
+    /// errors](Wait#calls-that-may-not-wait).
     ///
     /// # Cancel safety
     ///

@@ -23,8 +23,8 @@ const DEADLINE_GRACE: Duration = Duration::from_millis(100);
 
 /// A wait that starts when it is awaited. It has no timeout by default.
 ///
-/// Except for the waits of `Membership` and `Queue::requeue`, it does not borrow its recipe, so
-/// `tokio::spawn(lock.acquire())` works.
+/// A `Wait` does not borrow its recipe, so `tokio::spawn(lock.acquire())` works. The exceptions are the waits of
+/// `Membership` and `Queue::requeue`.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -48,9 +48,9 @@ const DEADLINE_GRACE: Duration = Duration::from_millis(100);
 /// [`PidPolicy::Fail`](crate::recipes::PidPolicy::Fail). A method such as
 /// [`Lock::try_acquire`](crate::recipes::Lock::try_acquire) returns `None` instead.
 ///
-/// A follower can lag, and show a holder that has already released. So such a call confirms a negative answer with a
-/// [`sync`](crate::ConnExt::sync) and a second read, unless it has just written. Each `sync` is a commit of the whole
-/// ensemble, so let many clients wait instead of polling.
+/// A follower can lag, and show a holder that has already released. So before a call gives up, it confirms the result
+/// with a [`sync`](crate::ConnExt::sync) and a second read, unless it has just written. Each `sync` is a commit of the
+/// whole ensemble, so if you have many clients, let them wait instead of polling.
 ///
 /// These calls do not wait for an outage to end, so they can also fail with these errors:
 ///
@@ -62,10 +62,10 @@ const DEADLINE_GRACE: Duration = Duration::from_millis(100);
 ///
 /// They can also fail with `ConnectionLoss`, if the connection reports that for a read.
 ///
-/// From a `try_` method, none of these means that another client holds the lock. A lock call that fails holds nothing,
-/// so you can try again after a pause; until the node of an `OutcomeUnknown` is deleted, the lock looks held.
-/// A failed [`QueueLock::try_acquire`](crate::recipes::QueueLock::try_acquire) is different: its node can stay, and may
-/// have the turn already.
+/// If a `try_` method returns one of these errors, that does not mean that another client holds the lock. A lock call
+/// that fails holds nothing, so you can try again after a pause. After `OutcomeUnknown`, the lock can look held until
+/// the call's node is deleted. A failed [`QueueLock::try_acquire`](crate::recipes::QueueLock::try_acquire) is
+/// different: its node can stay, and may already hold the lock.
 ///
 /// Each request has its usual deadline, 10 s by default. However, a call that is releasing a node can wait until the
 /// lease of that node expires, and finding out the outcome of a write can take two session timeouts, or one minute
@@ -85,8 +85,8 @@ type Start<'a, T> =
     Box<dyn FnOnce(WaitLimit, BoxFuture<'a, Error>) -> BoxFuture<'a, Result<T>> + Send + 'a>;
 
 impl<'a, T: Send + 'a> Wait<'a, T> {
-    /// Sets a timeout: a `Duration` from now, or an `Instant`. When it expires, the wait fails with `Timeout`, and the error says
-    /// what it waited for.
+    /// Sets a timeout: a `Duration` from now, or an `Instant`. When it expires, the wait fails with `Timeout`, and the
+    /// error says what it waited for.
     ///
     /// The timeout also covers servers that are not up yet. If none is ever reached, barriers, puts and
     /// [`wait_for`](crate::recipes::wait_for) fail with `NotSent` instead.
@@ -100,7 +100,8 @@ impl<'a, T: Send + 'a> Wait<'a, T> {
         self
     }
 
-    /// Fails the wait with `Cancelled` when `stop`, or the `stop` of an earlier call, completes.
+    /// Fails the wait with `Cancelled` when `stop` completes. If you call `until` several times, any of the futures
+    /// cancels the wait.
     pub fn until(mut self, stop: impl Future<Output = ()> + Send + 'a) -> Self {
         let earlier = self.stop.take();
         self.stop = Some(Box::pin(async move {

@@ -24,9 +24,10 @@ pub enum GuardState {
     Lost,
 }
 
-/// The proof of holding a lock or other recipe: a [`Lease`] on this client's node, and a fencing token.
+/// What the holder of a lock or another recipe has: a [`Lease`] on this client's node, and a fencing token.
 ///
-/// Guards dereference to their `Grant`, so they have its methods. Code that works with any kind of guard takes a `&Grant`:
+/// Guards dereference to their `Grant`, so they have its methods. Code that works with any kind of guard takes a
+/// `&Grant`:
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -128,9 +129,10 @@ impl Grant {
     /// Writes `ops` only if this client's node exists when the servers apply them: a `multi` in this client's
     /// session that begins with a check of the node. It is not resent after the lease is lost.
     ///
-    /// Servers identify the node by its name. The default names of locks, elections and semaphores never repeat. A name
-    /// without an id, as in Vitess's layouts or a `QueueLock`, repeats if another client deletes the directory in use.
-    /// Then the check can pass for the node of another holder, until this client's lease reports the deletion.
+    /// The servers check the node by its name, which is safe because the default names of locks, elections and
+    /// semaphores never repeat. But a name without an id, as in Vitess's layouts or a `QueueLock`, repeats if another
+    /// client deletes the directory while it is in use. The check can then pass for another holder's node, until this
+    /// client's lease reports the deletion.
     ///
     /// # Errors
     ///

@@ -22,8 +22,8 @@ use crate::runtime::background::sleep;
 /// renews the lease with committed writes. Until [`valid_until`](crate::Lease::valid_until) no other client is
 /// granted the same thing, whatever the network does. Once lost it stays lost.
 ///
-/// A guard cannot detect a pause between a check of the guard and the next step, such as a stopped process or a
-/// paused machine. If something must not happen twice, pass the [`token`](Grant::token) to the resource, or
+/// Your process can be suspended, or its machine paused, between checking the guard and acting on the result. A guard
+/// cannot detect that. So if something must not happen twice, pass the [`token`](Grant::token) to the resource, or
 /// write with [`multi`](Grant::multi), which the servers reject once this client's node is deleted.
 ///
 /// ```
@@ -137,9 +137,9 @@ impl Guard {
     ///
     /// # Errors
     ///
-    /// `Revoked` or `SessionExpired` when the guard was lost before the work was done. If the work still reached its
-    /// end, for example because it blocked, its result is dropped: another holder may have run at the same time.
-    /// That includes a loss that only the release discovers, because it may have happened during the work.
+    /// `Revoked` or `SessionExpired` if the guard was lost before the work was done. If the work still reached its end,
+    /// for example because it blocked, its result is dropped, since another holder may have run at the same time. The
+    /// same applies if only the release discovers the loss, because the loss may have happened during the work.
     ///
     /// # Cancel safety
     ///

@@ -19,13 +19,13 @@ use crate::model::{Error, ErrorKind, Hosts, Result, Session};
 /// is safe from holders that do not know yet that they lost the lock. No clock and no timeout is involved.
 /// [`FencedRegister`](crate::recipes::FencedRegister) is such a resource.
 ///
-/// Tokens are zxids of one ensemble. Tokens of different cells are not comparable. After an ensemble is
-/// restored from a backup, its zxids may restart at a lower value.
+/// Tokens are zxids of one ensemble, so tokens of different cells are not comparable. After an ensemble is restored
+/// from a backup, its zxids may restart at a lower value.
 ///
-/// A [`ZkConn`](crate::ZkConn) without a [label](crate::SessionOptions::with_label) has no cell name, and its
-/// address cannot serve as a name, because one ensemble has many possible connect strings. Its tokens have the
-/// cell `server`, as with `zk --server`, so they are also comparable with tokens of another ensemble without a
-/// name. Use labels to distinguish ensembles. All clients of a lock need the same cell name or label, or none.
+/// All clients of a lock must use the same cell name or [label](crate::SessionOptions::with_label), or all must use
+/// none. A [`ZkConn`](crate::ZkConn) without a label has no cell name, so its tokens have the cell `server`, as with
+/// `zk --server`. (Its address cannot serve as a name, because one ensemble has many possible connect strings.) Tokens
+/// of two unnamed ensembles therefore look comparable, so use labels to tell ensembles apart.
 ///
 /// Its text form, which serde uses too, is `cell/mode/zxid`:
 ///

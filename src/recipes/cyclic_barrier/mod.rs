@@ -83,8 +83,9 @@ const OP: &str = "wait";
 /// # Cost
 ///
 /// Each arrival reads and rewrites one node, which lists all arrivals so far. A party that arrives alone takes a few
-/// round trips. Parties that arrive together conflict, and only one wins in each round trip, so the last of `n` waits
-/// for about `n` of them. For many parties or a distant cell, a [`DoubleBarrier`](super::DoubleBarrier) is far faster.
+/// round trips. Parties that arrive together conflict, and only one wins in each round trip, so the last of `n` parties
+/// waits for about `n` round trips. For many parties or a distant cell, a [`DoubleBarrier`](super::DoubleBarrier) is
+/// far faster.
 ///
 /// # Faults
 ///
@@ -158,7 +159,7 @@ impl CyclicBarrier {
     ///
     /// # Errors
     ///
-    /// The errors of `get`. A missing node is not an error: it counts as an unused barrier.
+    /// The errors of `get`. A missing node is not an error: it is treated as an unused barrier.
     pub async fn is_broken(&self) -> Result<bool> {
         let state = self.read_state("is_broken").await?;
         Ok(state.is_some_and(|state| state.broken.is_some()))
@@ -173,7 +174,7 @@ impl CyclicBarrier {
     ///
     /// # Errors
     ///
-    /// The errors of `get`. A missing node is not an error: it counts as an unused barrier.
+    /// The errors of `get`. A missing node is not an error: it is treated as an unused barrier.
     #[doc(alias = "getNumberWaiting")]
     pub async fn waiting(&self) -> Result<usize> {
         let state = self.read_state("waiting").await?;

@@ -63,14 +63,16 @@ impl DoubleBarrier {
     ///
     /// # Errors
     ///
-    /// `NodeExists` if another party has this id. (The call waits up to a second for a node of the same session
-    /// that is being deleted.) `Disagreement` if others expect a different number of parties, or too many
-    /// arrived. `BadArguments` for zero parties, or an id that is empty, `ready` or not a node name. `Revoked`
-    /// if another client deletes this party's node, `SessionExpired`, and errors from creating the node. Once
-    /// the node exists, unreachable servers do not end the wait.
+    /// - `NodeExists` if another party has this id. If that node belongs to the same session and is being deleted, the
+    ///   call first waits for up to a second.
+    /// - `Disagreement` if other parties expect a different number of parties, or too many have arrived.
+    /// - `BadArguments` for zero parties, or for an id that is empty, `ready` or not a valid node name.
+    /// - `Revoked` if another client deletes this party's node.
+    /// - `SessionExpired`, and errors from creating the node. Once the node exists, unreachable servers do not end the
+    ///   wait.
     ///
-    /// After `SessionExpired` or `OutcomeUnknown`, the others may have counted this party and passed. A call
-    /// never counts for more than one round.
+    /// After `SessionExpired` or `OutcomeUnknown`, the other parties may have counted this party and passed. A call is
+    /// never counted in more than one round.
     ///
     /// # Cancel safety
     ///

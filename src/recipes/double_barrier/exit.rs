@@ -30,8 +30,8 @@ const FOREIGN_CLEANUP_GRACE: Duration = Duration::from_millis(500);
 /// tokens. There is one exception: if a client of another library began the round and ended it at once, the
 /// token is derived from this party's node.
 ///
-/// Dropping it leaves in the background, without waiting for the other members. If all members do so, or die,
-/// `ready` stays until the next party enters.
+/// Dropping it leaves in the background, without waiting for the other members. If all members drop their guards or
+/// die, the node `ready` stays until the next party enters.
 #[must_use = "dropping it leaves the barrier"]
 pub struct Inside {
     guard: Guard,
@@ -69,8 +69,10 @@ impl Inside {
         Inside { guard, barrier, round }
     }
 
-    /// Leaves, and waits until all others have left or died. Use [`Wait`] to set a timeout. The last member
-    /// deletes `ready`, and also the directory unless that has a newcomer, data, or an ACL that is not open.
+    /// Leaves, and waits until all other members have left or died. Use [`Wait`] to set a timeout.
+    ///
+    /// The last member deletes `ready`. It also deletes the directory, unless the directory has a new party, data, or
+    /// an ACL other than the open one.
     ///
     /// # Errors
     ///

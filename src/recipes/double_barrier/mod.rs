@@ -75,8 +75,8 @@ use crate::model::{Acl, IntoPath, Result, ZkPath};
 ///
 /// # Faults
 ///
-/// - A party whose session expires while it enters gets an error, and counts for no round that begins later. If it is
-///   inside, it gets an error, the others continue, and their `exit` does not wait for it.
+/// - If a party's session expires while it enters, it gets an error, and is not counted in any round that begins later.
+///   If the party is already inside, it gets an error while the others continue, and their `exit` does not wait for it.
 /// - If another client deletes a party's node or the directory, the party gets `Revoked`, while entering and inside.
 ///   Overwriting the data has no effect.
 /// - If all parties die inside, the node `ready` stays. It lets no later party pass, and the next party that enters

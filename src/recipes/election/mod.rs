@@ -62,18 +62,20 @@ const OP: &str = "campaign";
 ///
 /// # Shared paths
 ///
-/// The elections of Kazoo and Curator wait for a default candidate. Behind one of theirs, or a lock, a default candidate
-/// fails with `BadArguments`, and names the [layout](Self::with_layout) to use.
+/// The elections of Kazoo and Curator wait for a candidate in the default layout. The reverse does not work: if a
+/// default candidate finds one of their candidates or a lock ahead of it, it fails with `BadArguments`, and the error
+/// names the [layout](Self::with_layout) to use.
 ///
-/// Vitess's `ZElector` and [`Layout::Vitess`] queue in `<path>/candidates`, where other libraries do not look. All other
-/// layouts fail while that node has a contender. A candidate in `Layout::Vitess` fails at its turn if `<path>` has a
-/// contender or may not be read, but as the leader it does not notice a client of another library that arrives later.
+/// Vitess's `ZElector` and [`Layout::Vitess`] queue in `<path>/candidates`, where other libraries do not look. So all
+/// other layouts fail while that node has a contender. Likewise, a candidate in `Layout::Vitess` fails when its turn
+/// comes if `<path>` has a contender or is unreadable. But once it leads, it does not notice a client of another
+/// library that arrives later.
 ///
 /// # Schedule jobs as the leader
 ///
 /// A plain `Queue::put` is not fenced, so a scheduler should use `put_with`. It queues a job and records the progress
-/// in one transaction, so a successor neither repeats nor skips a job. The queue needs the election's cell and
-/// connection:
+/// in one transaction, so a successor neither repeats nor skips a job. The queue must be in the election's cell, and
+/// use the same connection:
 ///
 /// ```
 /// use std::ops::ControlFlow;
@@ -181,9 +183,9 @@ impl Election {
     /// Uses the node names of another system, for elections with its clients: [`Layout::CuratorLatch`] for
     /// a `LeaderLatch`, as in Spark and Flink. The rules of [`Lock::with_layout`](super::Lock::with_layout) apply.
     ///
-    /// Except with [`Layout::Vitess`], there is then no node `leader`, and the [info](Self::with_info) is the data of this
-    /// client's node: Curator clients read it as the participant id. With [`Layout::VitessTopo`], the info is not
-    /// published, because the data must identify the node.
+    /// In these layouts, except [`Layout::Vitess`], there is no node `leader`. The [info](Self::with_info) is stored as
+    /// the data of this client's node instead, where Curator clients read it as the participant id. With
+    /// [`Layout::VitessTopo`], the info is not published, because the data must identify the node.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -241,7 +243,8 @@ impl Election {
     ///
     /// The errors of [`Lock::acquire`](super::Lock::acquire) and of writing `leader`.
     ///
-    /// `BadArguments` if the path has a contender with which it cannot take turns; see [shared paths](Self#shared-paths).
+    /// `BadArguments` if the path has a contender with which it cannot take turns; see [shared
+    /// paths](Self#shared-paths).
     ///
     /// `BadData` if `leader` has data that does not describe a leader, because that data would be lost.
     ///
@@ -280,7 +283,8 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// Same as [`campaign`](Self::campaign), except that an outage ends the call with [these errors](Wait#calls-that-may-not-wait).
+    /// Same as [`campaign`](Self::campaign), except that an outage ends the call with [these
+    /// errors](Wait#calls-that-may-not-wait).
     ///
     /// # Cancel safety
     ///
@@ -320,15 +324,15 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// An item is `ConnectionLoss` as soon as the connection detects an outage or a session expiry. Even a restart of one
-    /// server causes that, so a service should log the error and continue. Items can also be errors of
+    /// An item is `ConnectionLoss` as soon as the connection detects an outage or a session expiry. Even a restart of
+    /// one server causes that, so a service should log the error and continue. Items can also be errors of
     /// [`leader`](Self::leader).
     ///
     /// The stream continues after an error, and its next leader can be the same as before. It does not end when the
     /// connection is closed, so stop reading at `Closed`.
     ///
-    /// Silent servers are noticed only after two fifths of the session timeout, so in a partition **the last leader can
-    /// be stale**. It can take most of a minute to report a wrong layout.
+    /// A server that stops responding is noticed only after two fifths of the session timeout, so during a network
+    /// partition **the last leader can be stale**. A wrong layout can take most of a minute to be reported.
     pub fn observe(&self) -> Updates<Result<Option<Leader>>> {
         match self.observer() {
             Ok(observer) => Updates::new(stream::unfold(observer, |mut observer| async {

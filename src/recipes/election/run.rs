@@ -64,11 +64,13 @@ impl Election {
     /// campaigns again. Tasks that it has spawned are not dropped. Write with
     /// [`Grant::multi`](crate::recipes::Grant::multi), which the servers reject after a loss.
     ///
-    /// When `stop` completes, the task is told to stop ([`Leadership::stopped`]), and the run waits for it. So cancel
-    /// the task's waits, as in `queue.take().until(leader.stopped())`, and pass their `Cancelled` on with `?`. The run
-    /// notices `stop` only when the task yields, so a loop whose awaits are always ready must call `yield_now`.
-    /// A standby that is stopped waits up to 2 s until its node is deleted, so that its exit delays no failover. After
-    /// that, the deletion continues in the background.
+    /// When `stop` completes, the task is notified through [`Leadership::stopped`], and the run waits for it to return.
+    /// So cancel the task's waits, as in `queue.take().until(leader.stopped())`, and pass their `Cancelled` on with
+    /// `?`. The run notices `stop` only when the task yields, so a loop whose awaits are always ready must call
+    /// `yield_now`.
+    ///
+    /// If a standby is stopped, it waits up to 2 s until its node is deleted, so that its exit does not delay a
+    /// failover. After that, the deletion continues in the background.
     ///
     /// If the task returns `Continue`, the run resigns and campaigns again. After a task that ran for less than a
     /// second, it pauses first. These pauses double from about 100 ms up to 5 s. If the task never breaks, name the
@@ -78,9 +80,9 @@ impl Election {
     ///
     /// Returns the value of `Break`, or `None` if `stop` has ended the run.
     ///
-    /// `async move |leadership| { … }` does not compile if it uses a value that it owns, because the task's future cannot
-    /// borrow from the closure ("async closure does not implement `FnMut`"). Leave out `move` to borrow such values, or
-    /// clone them for each call:
+    /// `async move |leadership| { … }` does not compile if it uses a value that it owns, because the task's future
+    /// cannot borrow from the closure ("async closure does not implement `FnMut`"). Leave out `move` to borrow such
+    /// values, or clone them for each call:
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -107,10 +109,12 @@ impl Election {
     ///
     /// # Errors
     ///
-    /// - Any error of the task, even a transient one, unless the leadership was lost. An `Error` is returned as it
-    ///   is, and others are the source of an `Aborted`. But after `stopped`, a `Cancelled` counts as `Continue`.
-    /// - The permanent errors of [`campaign`](Self::campaign), such as `NoAuth`. After others, it campaigns again.
-    ///   Once it has led, it also outlasts rejected credentials and a cell that a reload has removed.
+    /// - Any error of the task, even a transient one, unless the leadership was lost. This crate's `Error` is returned
+    ///   unchanged, and any other error becomes the source of an `Aborted`. But once `stopped` has completed, a
+    ///   `Cancelled` is treated as `Continue`.
+    /// - The permanent errors of [`campaign`](Self::campaign), such as `NoAuth`. After a transient error, the run
+    ///   campaigns again. Once it has led, it also keeps trying if its credentials are rejected, or if a reload has
+    ///   removed its cell.
     /// - `BadArguments` if it campaigns again behind a candidate of another library or layout, even a standby.
     ///
     /// # Cancel safety

@@ -65,7 +65,8 @@ use crate::runtime::background::sleep;
 ///
 /// A PID node has no queue. Its waiters have no nodes, and acquire it in no particular order.
 ///
-/// A PID node renews no lease, so it commits nothing while it is idle. But **it is [not a lock](PidGuard#no-exclusion)**.
+/// A PID node renews no lease, so it commits nothing while it is idle. But **it is [not a
+/// lock](PidGuard#no-exclusion)**.
 #[derive(Clone, Debug)]
 #[doc(alias = "CreatePidNode")]
 pub struct PidNode {
@@ -122,9 +123,9 @@ impl PidNode {
 
     /// Sets the contents of the node.
     ///
-    /// After a loss, a node with the same contents is assumed to be left over from this process, and the
-    /// guard waits for its deletion. So include what distinguishes processes that run at the same time, such
-    /// as host and port.
+    /// If the guard loses its node and then finds a node with the same contents, it assumes that the node is left over
+    /// from this process, and waits for its deletion. So include something that distinguishes processes that run at the
+    /// same time, such as host and port.
     #[must_use]
     pub fn with_contents(mut self, contents: impl AsRef<[u8]>) -> Self {
         self.contents = null::copy(contents.as_ref());
@@ -138,8 +139,8 @@ impl PidNode {
         self
     }
 
-    /// Waits a random time below `jitter` before the node is created in a new session: after an outage, thousands of
-    /// processes do that at once. 1 s by default.
+    /// Waits a random time below `jitter` before the node is created in a new session, so that thousands of processes
+    /// do not all write at once after an outage. 1 s by default.
     #[must_use]
     pub fn with_jitter(mut self, jitter: Duration) -> Self {
         self.jitter = jitter;

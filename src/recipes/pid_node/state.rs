@@ -16,8 +16,8 @@ pub(super) const OP: &str = "pid_node";
 pub enum PidPolicy {
     /// Fail, unless the node expires within 1.5 session timeouts, as the node of a crashed process does.
     ///
-    /// [`Wait::within`](crate::recipes::Wait::within) shortens that wait. There is none if the node is persistent, is in use in this session, or has
-    /// the default contents of a running process on this host.
+    /// [`Wait::within`](crate::recipes::Wait::within) shortens that wait. The call fails without waiting if the node is
+    /// persistent, is in use in this session, or has the default contents of a process that is running on this host.
     #[default]
     Fail,
     /// Wait until it is deleted.
@@ -31,7 +31,8 @@ pub enum PidPolicy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum PidState {
-    /// The session is connected, and the node existed when it was last seen. This is [no proof](super::PidGuard#no-exclusion).
+    /// The session is connected, and the node existed when it was last seen. This is [no guarantee of
+    /// exclusion](super::PidGuard#no-exclusion).
     Held,
     /// The node may not exist. The session is disconnected or has just reconnected, the node is being created again, or
     /// the guard waits for the deletion of another node at the path.

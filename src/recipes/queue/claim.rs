@@ -113,8 +113,9 @@ impl Claim {
 
     /// Removes the item. Of all claims on an item, at most one removes it.
     ///
-    /// If an operator deletes this claim while the request is lost, the call can succeed although another worker
-    /// has removed the item. [`ack_with`](Self::ack_with) distinguishes the two if it has writes.
+    /// If an operator deletes this claim while the request is lost, the call can succeed although it was another worker
+    /// that removed the item. [`ack_with`](Self::ack_with) can tell these cases apart if you give it at least one
+    /// operation.
     ///
     /// # Errors
     ///
@@ -137,10 +138,11 @@ impl Claim {
     /// # Errors
     ///
     /// - The errors of [`ConnExt::multi`], with indexes into `ops`. If `ops` are rejected, for example with
-    ///   `BadVersion`, the claim is still held, and can be acknowledged with others.
+    ///   `BadVersion`, the claim is still held, so you can try again with other operations.
     /// - `BadArguments` without an index if the claim has already been acknowledged.
-    /// - The errors of [`ack`](Self::ack). `OutcomeUnknown` needs an outage here: the transaction has a receipt, which
-    ///   shows its outcome even after an expiry. Deleting the receipt costs one more request.
+    /// - The errors of [`ack`](Self::ack). But only an outage causes `OutcomeUnknown` here, because the transaction
+    ///   creates a receipt node, which shows its outcome even after a session expiry. Deleting the receipt costs one
+    ///   more request.
     ///
     /// # Cancel safety
     ///
@@ -186,8 +188,8 @@ impl Claim {
     /// Gives the item back after a failed attempt. No worker takes it for `delay`, and other items are delivered
     /// meanwhile.
     ///
-    /// Then it goes before the undelayed items of its priority. But after such an item, a worker prefers an undelayed
-    /// one of any priority, so items that keep failing cannot block the queue.
+    /// When the delay is over, the item goes before the undelayed items of its priority. But after a worker has taken a
+    /// retried item, it prefers an undelayed item of any priority, so items that keep failing cannot block the queue.
     ///
     /// # Errors
     ///
@@ -217,7 +219,8 @@ impl Claim {
     /// # Ok(()) }
     /// ```
     ///
-    /// Errors and cancel safety are the same. If the item is given back without the delay, the attempt counts.
+    /// Errors and cancel safety are the same as for `retry_after`. If the item is given back without the delay, the
+    /// attempt counts.
     pub async fn postpone(self, delay: Duration) -> Result<()> {
         let attempts = self.attempt().map(|attempt| attempt.saturating_sub(1));
         self.give_back(delay, attempts).await.map_err(|err| err.with_op("postpone"))

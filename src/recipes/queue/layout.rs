@@ -342,7 +342,8 @@ fn is_number(text: &str, digits: usize) -> bool {
     text.len() == digits && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Why an item was set aside. It displays as the word that the name of its node has, such as `attempts`.
+/// Why an item was set aside. `Display` writes the word that appears in the name of the item's node, such as
+/// `attempts`.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

@@ -87,39 +87,45 @@ const MIN_TIME_IN_LINE: Duration = Duration::from_secs(10);
 /// # Ok(()) }
 /// ```
 ///
-/// **A worker should use [`run`](Self::run)**, which takes and acknowledges items in a loop, and handles failures and outages.
+/// **A worker should use [`run`](Self::run)**, which takes and acknowledges items in a loop, and handles failures and
+/// outages.
 ///
 /// # Promises
 ///
 /// - An item is *delivered* at least once: if a worker dies before its `ack`, another worker gets the item. Work
 ///   with effects outside ZooKeeper must be safe to repeat.
 /// - An item is *acknowledged* at most once, together with the writes of [`Claim::ack_with`].
-/// - Items are taken by priority, then in the order in which they were stored. A worker learns of more urgent
-///   items from a watch. Among delayed items, and in other libraries' layouts, it may take longer: 20 µs for each
+/// - Items are taken by priority, then in the order in which they were stored. A watch notifies a worker of more urgent
+///   items. For delayed items, and in other libraries' layouts, the worker can notice them later, by 20 µs for each
 ///   waiting item.
 /// - While workers race for the same items, each chooses at random among the first 64 free items or batches of
 ///   the most urgent priority. Use one worker if the order must be exact.
-/// - After a lost request, the receipt of a put can stay for a day, so that a late copy fails. If the second attempt is
-///   refused, for example by a quota, the put reports `OutcomeUnknown`.
+/// - Each put creates a short-lived *receipt* node, which keeps it from being applied twice. After a lost request, the
+///   receipt can stay for a day, so that a late copy of the request fails. If the put's second attempt is rejected, for
+///   example by a quota, the put reports `OutcomeUnknown`.
 ///
 /// # Cost
 ///
-/// Taking and acknowledging an item costs three requests in two round trips, whatever the length of the queue.
-/// Other libraries' layouts need one more round trip, and list the queue again from time to time.
-/// With other workers on the queue, one more request looks for free items. A worker keeps the item names in memory,
-/// and has one watch for each priority ever used; so keep the `Queue`, or clone it, instead of creating one per item.
+/// The servers keep all items in memory, so a queue suits thousands of small jobs, not a stream of events.
 ///
-/// Idle workers that lose an item to another one form a line, of which only the first two watch the queue. An item
-/// for which no other worker is free waits up to 0.2 s for them, or a few seconds if both are dead. Takes with a
-/// timeout below 10 s, and clones that wait at the same time, stay outside the line. Any worker that keeps finding the
-/// items taken looks less often, so it can be up to a second later.
+/// A put takes one round trip, or three with a length limit. Once a minute, one more round trip checks the sequence
+/// counter.
 ///
-/// A put is one round trip, and three with a length limit. Once a minute, one more checks the sequence counter.
-/// The servers keep all items in memory: a queue suits
-/// thousands of small jobs, not a stream of events.
+/// Taking and acknowledging an item costs three requests in two round trips, whatever the length of the queue. If the
+/// queue has other workers, one more request looks for free items. Other libraries' layouts need one more round trip,
+/// and list the queue again from time to time.
 ///
-/// Claims follow the protocol of Kazoo's `LockingQueue`. See [`with_layout`](Self::with_layout) for sharing a queue with Kazoo
-/// or Curator.
+/// A worker keeps the item names in memory, and has one watch for each priority ever used. So keep the `Queue`, or
+/// clone it, instead of creating one per item.
+///
+/// A new item does not wake all idle workers. A worker that loses an item to another worker joins a waiting line, in
+/// which only the first two workers watch the queue. If no worker outside the line is free, an item waits up to 0.2 s
+/// for these two, or a few seconds if both are dead. Takes with a timeout below 10 s, and clones that wait at the same
+/// time, stay outside the line. Also, any worker that keeps finding the items already taken checks less often, which
+/// can delay it by up to a second.
+///
+/// Claims follow the protocol of Kazoo's `LockingQueue`. See [`with_layout`](Self::with_layout) for sharing a queue
+/// with Kazoo or Curator.
 ///
 /// # Faults
 ///
@@ -181,9 +187,9 @@ impl Queue {
     /// | `Kazoo` | `<path>/entries` | `<path>/taken` | `LockingQueue` |
     /// | `Curator` | `<path>` | [the lock path](Self::with_lock_path) | `DistributedQueue`, `DistributedPriorityQueue` |
     ///
-    /// Delays, a length limit and an attempt limit need the native layout, because other libraries' clients would not
-    /// keep them. In Curator's layout, an item without a priority is taken before all items with one, and the messages
-    /// of a `putMulti` are taken one after another, by one worker at a time.
+    /// Delays, a length limit and an attempt limit need the native layout, because other libraries' clients would
+    /// ignore them. In Curator's layout, an item without a priority is taken before all items with one, and the
+    /// messages of a `putMulti` are taken one after another, by one worker at a time.
     ///
     /// Curator's and Kazoo's item names repeat if their directory is deleted. So for one round trip, an `ack` in those
     /// layouts could remove a new item of the same name.
@@ -218,9 +224,11 @@ impl Queue {
 
     /// Sets an item aside, instead of returning it from a take, once it has been claimed `max_attempts` times.
     ///
-    /// A claim counts even if its worker died, or it was part of a batch. A take that is cancelled while it claims an
-    /// item [postpones](Claim::postpone) it without a delay, so that claim counts only if this fails. The limit is not
-    /// stored, so set it in all workers. Needs the native layout.
+    /// A claim is counted even if its worker died, or it was part of a batch. If a take is cancelled while it claims an
+    /// item, it [postpones](Claim::postpone) the item without a delay, so that claim is counted only if postponing
+    /// fails.
+    ///
+    /// The limit is not stored, so set it in all workers. Needs the native layout.
     #[must_use]
     pub fn with_max_attempts(mut self, max_attempts: u32) -> Self {
         self.max_attempts = Some(max_attempts);
@@ -229,8 +237,9 @@ impl Queue {
 
     /// Sets the ACL of all nodes that this client creates. Producers and workers need all permissions but `ADMIN`.
     ///
-    /// Without this, a protected item keeps its ACL when it is delayed, set aside or requeued. But servers hide digest
-    /// hashes from clients without `ADMIN`, so such a move fails with `NoAuth` if the ACL has another digest user or reader.
+    /// Without this setting, an item keeps its own ACL when it is delayed, set aside or requeued. But servers hide
+    /// digest hashes from clients without `ADMIN`, and a hidden hash cannot be copied. So these operations fail with
+    /// `NoAuth` if the item's ACL has a hidden digest user, unless that user is the only reader.
     ///
     /// Missing parents get their ACL from `acl`, as in [`create_all`](crate::tree::create_all).
     #[must_use]
@@ -252,10 +261,11 @@ impl Queue {
     /// After all other errors, nothing is stored:
     ///
     /// - `Timeout` or `Cancelled` from the [`Wait`]. `NotSent` if no server is reachable.
-    /// - `BadArguments` if the path has another layout, or the layout cannot keep a setting.
+    /// - `BadArguments` if the path has another layout, or the layout does not support a setting.
     /// - `TooLarge` above 1,000,000 bytes.
-    /// - `SequenceExhausted` after about 2³¹ items of one priority, until workers have taken all of them. The numbers
-    ///   restart by themselves if one of the 66 million puts before that finds no item of its priority.
+    /// - `SequenceExhausted` after about 2³¹ items of one priority, until workers have taken all of them. This is rare,
+    ///   because the numbers restart automatically if any of the last 66 million puts before the limit finds no item of
+    ///   its priority.
     ///
     /// # Cancel safety
     ///
@@ -276,7 +286,8 @@ impl Queue {
     /// # Ok(()) }
     /// ```
     ///
-    /// JSON has `null` for NaN and infinity, so [`take_json`](Self::take_json) cannot decode an item with such an `f64`.
+    /// JSON has `null` for NaN and infinity, so [`take_json`](Self::take_json) cannot decode an item with such an
+    /// `f64`.
     ///
     /// # Errors
     ///
@@ -288,7 +299,7 @@ impl Queue {
         }
     }
 
-    /// Stores all `items` in one transaction, or none. They are at most 1,000, and 1 MiB with their paths.
+    /// Stores all `items` in one transaction, or none. The limit is 1,000 items, and 1 MiB including their paths.
     ///
     /// Errors and cancel safety are the same as for [`put`](Self::put).
     pub fn put_all<'a>(&self, items: impl IntoIterator<Item = impl Into<NewItem>>) -> Wait<'a, ()> {
@@ -305,9 +316,9 @@ impl Queue {
     /// the counterpart of [`Claim::ack_with`]. The grant must come from the queue's connection and cell, and the limits
     /// of [`Grant::multi`] apply.
     ///
-    /// The transaction is applied at most once. After a lost reply, the call finds out the outcome, even after a session
-    /// expiry, except as listed below or if the queue is deleted. If the request was lost, an ephemeral node blocks late
-    /// copies of it, and stays among the receipts.
+    /// The transaction is applied at most once. After a lost reply, the call finds out the outcome, even after a
+    /// session expiry, except as listed below or if the queue is deleted. If the request was lost, an ephemeral node
+    /// blocks late copies of it, and stays among the receipts.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -324,14 +335,17 @@ impl Queue {
     /// # Errors
     ///
     /// - `OutcomeUnknown` if a reply was lost, and no server could be reached for a minute, or the queue's receipts
-    ///   could not be written. An expiry hides the outcome only if the queue's connection is bound to the session.
-    /// - `OutcomeUnknown` with the source `NotReplicated`, if a `GlobalConn` has written it, but a copy lacks it.
+    ///   could not be written. A session expiry hides the outcome only if the queue's connection is bound to that
+    ///   session.
+    /// - `OutcomeUnknown` with the source `NotReplicated`, if a `GlobalConn` has written the transaction, but a copy
+    ///   lacks it.
     ///
     /// After all other errors, nothing is written:
     ///
     /// - `Revoked` or `SessionExpired` if the grant is lost, also during a wait for room.
-    /// - `CrossCell` if the grant is in another cell, and `BadArguments` if it has another session. Another
-    ///   root is detected only if that has no node at the grant's path.
+    /// - `CrossCell` if the grant is in another cell, and `BadArguments` if it belongs to another session. If the two
+    ///   connections share a session but have different roots, the call detects that only if the queue's root has no
+    ///   node at the grant's path.
     /// - The errors of [`multi`](crate::ConnExt::multi), with indexes into `ops`. They are not retried.
     /// - The other errors of [`put`](Self::put).
     ///
@@ -362,13 +376,13 @@ impl Queue {
     ///
     /// - `Timeout` or `Cancelled` from the [`Wait`]. `NotSent` if no server has been reachable since this call
     ///   began, unless it has a timeout.
-    /// - `BadArguments` if the path has another layout, or the layout cannot keep a setting.
+    /// - `BadArguments` if the path has another layout, or the layout does not support a setting.
     /// - `NoAuth` if the next item may not be read or claimed.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, no item is lost or stays claimed. Do not keep it without polling it: the takes of
-    /// this queue's clones may have to wait for it.
+    /// If the future is dropped, no item is lost or stays claimed. Do not keep the future without polling it, because
+    /// takes on clones of this queue may have to wait for it.
     pub fn take<'a>(&self) -> Wait<'a, Claim> {
         let this = self.clone();
         Wait::new("take", &self.path, async move |limit| this.take_one(&limit).await)
@@ -376,12 +390,12 @@ impl Queue {
 
     /// Returns the claim of the next item; `None` if no item can be taken now.
     ///
-    /// Errors and cancel safety are the same as for [`take`](Self::take). An outage ends it like any
-    /// [call that may not wait](Wait#calls-that-may-not-wait). An item that it was claiming is free shortly after the connection
-    /// recovers, but the attempt may count.
+    /// Errors and cancel safety are the same as for [`take`](Self::take). An outage ends it like any [call that may not
+    /// wait](Wait#calls-that-may-not-wait). An item that it was claiming is free shortly after the connection recovers,
+    /// but the attempt may count.
     ///
-    /// That error can be late: after two session timeouts if the call was setting an item aside, and after one more
-    /// request deadline for each clone of the queue that is also taking.
+    /// In an outage, the error can take longer to arrive: two session timeouts if the call was setting an item aside,
+    /// and one more request deadline for each clone of the queue that is also taking.
     pub async fn try_take(&self) -> Result<Option<Claim>> {
         self.take().without_waiting().await
     }
@@ -445,7 +459,8 @@ impl Queue {
         removal::remove(&mut claims, Vec::new()).await.map_err(|err| err.with_op("ack"))
     }
 
-    /// Returns all items in taking order, then the items that are set aside. It is not one snapshot.
+    /// Returns all items in the order in which they would be taken, then the items that are set aside. The result is
+    /// not an atomic snapshot.
     ///
     /// # Errors
     ///
@@ -471,8 +486,8 @@ impl Queue {
     ///
     /// # Errors
     ///
-    /// `BadArguments` if the item is not set aside in this queue. `NoNode` if another client has requeued or deleted it.
-    /// The other errors and cancel safety are the same as for [`put`](Self::put).
+    /// `BadArguments` if the item is not set aside in this queue. `NoNode` if another client has requeued or deleted
+    /// it. The other errors and cancel safety are the same as for [`put`](Self::put).
     #[doc(alias = "redrive")]
     pub fn requeue<'a>(&'a self, item: &'a QueueItem) -> Wait<'a, ()> {
         Wait::with_end("requeue", &self.path, async move |limit, mut end| {

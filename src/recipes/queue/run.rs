@@ -109,7 +109,7 @@ impl Delivery {
         }
     }
 
-    /// Waits until the run is told to stop, or the claim has ended.
+    /// Waits until the run is asked to stop, or the claim has ended.
     ///
     /// # Cancel safety
     ///
@@ -151,7 +151,7 @@ impl fmt::Debug for Delivery {
 }
 
 impl Queue {
-    /// Runs `handler` for one item after the other, until `stop` completes. It outlasts outages.
+    /// Runs `handler` for one item after the other, until `stop` completes. It keeps running through outages.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -174,28 +174,30 @@ impl Queue {
     /// | if the handler | the item |
     /// |---|---|
     /// | returns `Ok` | is removed |
-    /// | fails with an error of this crate that recipes outlast: an outage of any cell, a timeout, a lost guard, rejected credentials or an unknown cell | is postponed by up to 30 s, and uses no attempt |
+    /// | fails with an error of this crate that is not the item's fault: an outage of any cell, a timeout, a lost guard, rejected credentials or an unknown cell | is postponed by up to 30 s, and uses no attempt |
     /// | fails with any other error | uses an attempt. It is retried after 1 s, then 2 s, and so on up to a minute, or is set aside after its [last attempt](Self::with_max_attempts) |
     /// | is still running when the claim is lost | is delivered again, and uses an attempt. **The handler is dropped** at its next await |
     ///
-    /// If the queue's own cell is down, the item cannot be postponed. Like a crash, such an outage then costs the items in
-    /// progress one attempt, so allow several.
+    /// If the queue's own cell is down, the item cannot be postponed. That outage then costs each item in progress one
+    /// attempt, as a crash does, so allow several attempts.
     ///
     /// Each failure is logged. An error of this crate is also recognized inside your own error, as its `source` or as a
-    /// part of its `Display`, but not after you have turned it into a `String`. Because a timeout uses no attempt, **a job
-    /// that always times out is never set aside**. If you want that, return an error of your own for it.
+    /// part of its `Display`, but not after you have turned it into a `String`. Because a timeout uses no attempt, **a
+    /// job that always times out is never set aside**. To make timeouts use up attempts, return an error of your own
+    /// for them.
     ///
-    /// When `stop` completes, the handler is told to stop ([`Delivery::stopped`]), and the run waits for it. The handler may
-    /// finish its item, or cancel its waits with `.until(job.stopped())` and return their `Cancelled`, which uses no
-    /// attempt.
+    /// When `stop` completes, the handler is notified through [`Delivery::stopped`], and the run waits for it to
+    /// return. The handler may finish its item, or cancel its waits with `.until(job.stopped())` and return their
+    /// `Cancelled`, which uses no attempt.
     ///
-    /// For several items at a time, call `run` in several tasks, on clones of the queue. The layouts of other libraries have
-    /// no delays, so a failed item is released at once, and this worker pauses instead.
+    /// For several items at a time, call `run` in several tasks, on clones of the queue. The layouts of other libraries
+    /// have no delays, so a failed item is released at once, and this worker pauses instead.
     ///
     /// # Errors
     ///
-    /// The permanent errors of [`take`](Self::take) and [`Claim::ack`], such as `NoAuth`. Once it has had an item, it
-    /// also outlasts rejected credentials, and a cell that a reload has removed. Errors of the handler never end the run.
+    /// The permanent errors of [`take`](Self::take) and [`Claim::ack`], such as `NoAuth`. Once the run has taken an
+    /// item, it keeps trying if its credentials are rejected, or if a reload has removed its cell. Errors of the
+    /// handler never end the run.
     ///
     /// # Cancel safety
     ///

@@ -42,7 +42,7 @@ use crate::model::{
 };
 use crate::tree::ancestors::parent_options;
 
-/// A semaphore at a path. The valid [`Guard`]s of it never have more permits than its limit.
+/// A semaphore at a path. Together, its valid [`Guard`]s never hold more permits than its limit.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -57,11 +57,12 @@ use crate::tree::ancestors::parent_options;
 /// # Ok(()) }
 /// ```
 ///
-/// Permits are granted in the order of arrival: a contender for many permits delays later contenders for few. Only a
-/// client with a higher [limit](Self#the-limit) can overtake.
-/// An uncontended permit costs four requests, including its release. A release wakes the first waiter. If that
-/// waiter acquires, it wakes the next one. Waiting costs two more writes, and behind another waiter one small
-/// read per second.
+/// Permits are granted in the order of arrival, so a contender that wants many permits delays later contenders that
+/// want few. Only a client with a higher [limit](Self#the-limit) can overtake.
+///
+/// An uncontended permit costs four requests, including its release. Waiting costs two more writes, plus one small read
+/// per second while another waiter is ahead. A release wakes the first waiter, and each waiter that acquires wakes the
+/// next one.
 ///
 /// A contender that has died, is frozen or is not polled blocks only its own permits, until its session expires.
 /// The waiter behind it acquires about a second late.
@@ -72,13 +73,14 @@ use crate::tree::ancestors::parent_options;
 /// exists without data. A caller is admitted when it and all earlier contenders fit in **the lower of the stored limit
 /// and its own**. So a program can lower its limit, but not raise it.
 ///
-/// [`set_limit`](Self::set_limit) stores `{"permits":5,"override":true}`, and an operator can write the same with `zk set`.
-/// That limit applies to all clients, whatever their own is. Only the data decides, so a copy, a backup or an undo has the
-/// limit of its original. To return to the clients' own limits, write the record without `override`. A client whose own
-/// limit does not apply logs a warning.
+/// To change the limit for all clients, call [`set_limit`](Self::set_limit). It stores `{"permits":5,"override":true}`,
+/// which an operator can also write with `zk set`. That limit overrides each client's own limit, and a client whose own
+/// limit does not apply logs a warning. To return to the clients' own limits, write the record without `override`. The
+/// limit depends only on the node's data, so a copy, a backup or an undo preserves it.
 ///
-/// If the limit is replaced by invalid data, such as an object with other fields or more than 40 bytes, new contenders fail. Waiters keep waiting
-/// until it is repaired, unless their session expires. Deleting the directory also deletes the stored limit.
+/// If the limit is replaced by invalid data, such as an object with other fields or more than 40 bytes, new contenders
+/// fail. Waiters keep waiting until it is repaired, unless their session expires. Deleting the directory also deletes
+/// the stored limit.
 ///
 /// Lowering the limit revokes no permits. With Curator's or Kazoo's layout, the limit holds only if all clients are
 /// given the same one.
@@ -94,10 +96,13 @@ use crate::tree::ancestors::parent_options;
 /// A semaphore refuses a path that a lock, an election or a semaphore with another [`Layout`] uses. The locks of
 /// this crate refuse a semaphore, but may not recognize an idle one of Curator or Kazoo.
 ///
-/// In the default layout, the locks of Kazoo and Curator wait for each holder. Curator's semaphore fails with `NoAuth`,
-/// because the child `locks` stays without the permission `CREATE`; that does not stop a superuser. Kazoo's semaphore
-/// counts each child as one permit, including `locks`, so it is safe only with the same limit and single permits. With a
-/// limit of 1, it never acquires.
+/// In the default layout, other libraries behave as follows:
+///
+/// - The locks of Kazoo and Curator wait for each holder.
+/// - Curator's semaphore fails with `NoAuth`, because this crate keeps a child `locks` without the permission `CREATE`.
+///   That does not stop a superuser.
+/// - Kazoo's semaphore counts each child as one permit, including `locks`. So it is safe only if it has the same limit
+///   and each guard holds a single permit. With a limit of 1, it never acquires.
 #[derive(Clone, Debug)]
 #[doc(alias = "InterProcessSemaphoreV2")]
 pub struct Semaphore {
@@ -145,8 +150,8 @@ impl Semaphore {
     /// - `Native`: [the default name](Layout#the-default-name), with the limit in `<path>`.
     /// - `Curator`: `<path>/leases` and `<path>/locks`, as in `InterProcessSemaphoreV2`. **The limit is stored
     ///   nowhere**: give the same limit to all clients, because a different one is not noticed.
-    /// - `Kazoo`: `<path>/<id>` and the sibling `<path>-__lock__`, as in its `Semaphore`. The limit is stored in `<path>`
-    ///   as a number, and a client with another limit is refused. Every child of the path counts as a holder.
+    /// - `Kazoo`: `<path>/<id>` and the sibling `<path>-__lock__`, as in its `Semaphore`. The limit is stored in
+    ///   `<path>` as a number, and a client with another limit is refused. Every child of the path counts as a holder.
     ///   If Kazoo was first on a path that already existed, no limit is stored, and a different one is not noticed.
     ///
     /// With the layout of another library, a guard has one permit, the limit cannot be changed while the semaphore
@@ -196,9 +201,9 @@ impl Semaphore {
     ///
     /// # Errors
     ///
-    /// `BadArguments` if the path has another layout, other data, or an older contender of a lock; the message names it.
-    /// Also if `locks` has been opened, and this client may not close it. Otherwise the same as
-    /// for [`Lock::acquire`](super::Lock::acquire).
+    /// `BadArguments` if the path has another layout, other data, or an older contender of a lock; the message says
+    /// which. Also `BadArguments` if the ACL of the child `locks` grants `CREATE`, and this client may not change that
+    /// ACL. Otherwise the same as for [`Lock::acquire`](super::Lock::acquire).
     ///
     /// # Cancel safety
     ///
@@ -246,7 +251,8 @@ impl Semaphore {
     ///
     /// # Errors
     ///
-    /// Same as [`acquire`](Self::acquire), except that an outage ends the call with [these errors](Wait#calls-that-may-not-wait).
+    /// Same as [`acquire`](Self::acquire), except that an outage ends the call with [these
+    /// errors](Wait#calls-that-may-not-wait).
     ///
     /// # Cancel safety
     ///
@@ -279,9 +285,11 @@ impl Semaphore {
 
     /// Stores a new limit for all clients, whatever their own limits are.
     ///
-    /// A higher limit wakes the waiters that fit in it. **A lower limit revokes nothing**: contenders that were
-    /// within the old limit may hold until they release, and all others wait for the new one. With a limit of 0
-    /// all contenders wait. An invalid limit counts as other data: repair it with a plain `set`.
+    /// A higher limit wakes the waiters that fit in it. **A lower limit revokes nothing**: contenders that were within
+    /// the old limit may hold until they release, and all others wait for the new one. With a limit of 0, all
+    /// contenders wait.
+    ///
+    /// If the stored limit is invalid, this call treats it as other data and fails, so repair it with a plain `set`.
     ///
     /// # Errors
     ///

@@ -79,40 +79,45 @@ const DEFAULT_WAIT_TIME: Duration = Duration::from_millis(500);
 /// # Ok(()) }
 /// ```
 ///
-/// Each acquire is a worker of its own, so one connection can hold several ranges. [`run`](Self::run) is the
-/// usual loop around it. `cargo run --example shards` shows it with a table: one worker dies, and one joins.
-/// Give each row a position that all processes agree on, such as `id as f64 / rows as f64`.
+/// Each call of `acquire` is a separate worker, so one connection can hold several ranges. Most programs use
+/// [`run`](Self::run), which acquires in a loop. Give each row of your data a position that all processes agree on,
+/// such as `id as f64 / rows as f64`. `cargo run --example shards` shows workers that share a table, while one worker
+/// dies and another joins.
+///
+/// When a worker joins, dies or releases its range early, all ranges are assigned again. This is called a *reshard*,
+/// and the ranges that are assigned together form a *generation*.
 ///
 /// # When to prefer fixed partitions
 ///
-/// Each reshard stops all workers, and assigns all ranges again. That suits a batch job. For a service that is deployed
-/// by rolling restarts, or that keeps state for its rows, copy `examples/partitions` instead. It gives 64 partitions
-/// sticky owners, but needs worker ids that survive a restart. In a rolling restart, each restart stops
-/// all workers of a `ShardLock`, but no other worker of that example.
+/// Each reshard stops all workers, which suits a batch job. For a service that is deployed by rolling restarts, or that
+/// keeps state for its rows, copy `examples/partitions` instead. That example gives 64 partitions sticky owners, so
+/// restarting one worker does not stop the others, as it does with a `ShardLock`. But it needs worker ids that survive
+/// a restart.
 ///
 /// # Crashes
 ///
-/// A crashed worker keeps its range until its session expires, and no range is assigned until *no* crashed holder is
-/// left. So each further crash within a session timeout extends the wait. A restarted
-/// process waits, too. **The other holders keep working meanwhile**, because a reshard is
-/// [requested](Shard::requested) only when all holders have shown that they are alive. For the reshard, they pause for
-/// about the [wait time](Self::with_wait_time). The limits:
+/// A crashed worker keeps its range until its session expires. **The other holders keep working meanwhile**, because a
+/// reshard is [requested](Shard::requested) only when all holders have shown that they are alive. For the reshard
+/// itself, they pause for about the [wait time](Self::with_wait_time).
 ///
-/// - Until the reshard, the crashed worker's range is not worked on. Neither is a range that is released
-///   meanwhile, and new workers wait. A worker that crashes while it waits is assigned a range, too. Each reshard
-///   assigns the ranges in random order, so a worker in a crash loop does not always block the same range.
+/// - Until the reshard, nobody works on the crashed worker's range, or on a range that is released meanwhile. New
+///   workers wait, and so does a restarted process.
+/// - No range is assigned until the sessions of *all* crashed holders have expired, so each further crash within a
+///   session timeout extends the wait.
+/// - A worker that crashes while it waits is still assigned a range. Each reshard assigns the ranges in random order,
+///   so a worker in a crash loop does not always block the same range.
 /// - A holder that crashes after it has shown that it is alive delays all workers until its session expires. A holder
-///   that ignores the request delays them for as long as it holds. Once the others have released,
+///   that ignores the request delays them for as long as it keeps its range. Once the others have released,
 ///   [`contenders`](Self::contenders) shows only that holder.
-///
-/// While a reshard is pending, each departure makes each holder read the nodes of all holders. So the lock suits up to
-/// about a hundred workers.
 ///
 /// # Limits
 ///
-/// New ranges are assigned only after every holder has released or lost its old range. Do not write to the lock's nodes
-/// while it is in use, for example with a restore: ranges may then overlap for a session timeout, or a reshard may
-/// stall. Holders read and write for each reshard, so an exceeded quota or another worker's ACL can make them fail.
+/// - The lock suits up to about a hundred workers, because while a reshard is pending, each holder reads the nodes of
+///   all holders whenever a worker leaves.
+/// - New ranges are assigned only after every holder has released or lost its old range.
+/// - Do not write to the lock's nodes while it is in use, for example with a restore. Ranges could then overlap for a
+///   session timeout, or a reshard could stall.
+/// - Holders read and write for each reshard, so an exceeded quota or another worker's ACL can make them fail.
 ///
 /// The ranges and signals follow npm's `shard-lock` (Manuel Valls, 2017). The nodes differ, so the two cannot share a
 /// path.
@@ -138,8 +143,8 @@ impl ShardLock {
     /// shorter time ranges are assigned sooner, but each worker that joins later causes a reshard. The waiter whose
     /// time expires first decides for all.
     ///
-    /// **The wait time must exceed several round trips to the servers.** Otherwise the holders of the last ranges rejoin
-    /// too late, and cause the next reshard. With zero, reshards can follow each other although no worker starts
+    /// **The wait time must exceed several round trips to the servers.** Otherwise the holders of the last ranges
+    /// rejoin too late, and cause the next reshard. With zero, reshards can follow each other although no worker starts
     /// or stops.
     #[must_use]
     pub fn with_wait_time(mut self, wait_time: Duration) -> Self {
@@ -179,10 +184,14 @@ impl ShardLock {
     ///
     /// # Errors
     ///
-    /// `NoNode` if the parent of the path does not exist. `BadArguments` if the path has other children; holders
-    /// ignore those. `BadData`, with the node, if the lock's record has foreign data, or a worker's node has no session,
-    /// as in a copied tree. `Revoked` if another client deletes this worker's node. Errors from creating that node,
-    /// such as `NoAuth`, or `NotSent` if no server is reachable. Once it exists, unreachable servers do not end the wait.
+    /// - `NoNode` if the parent of the path does not exist.
+    /// - `BadArguments` if the path has children that do not belong to the lock. Workers that already hold a range
+    ///   ignore these children.
+    /// - `BadData` if the lock's record has foreign data, or if a worker's node is not ephemeral, as in a copied tree.
+    ///   The error names the node.
+    /// - `Revoked` if another client deletes this worker's node.
+    /// - Errors from creating that node, such as `NoAuth`, or `NotSent` if no server is reachable. Once the node
+    ///   exists, unreachable servers do not end the wait.
     ///
     /// # Cancel safety
     ///

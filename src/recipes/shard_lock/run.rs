@@ -24,26 +24,25 @@ impl ShardLock {
     ///
     /// The work runs once for each range. Its result indicates whether this worker is done:
     ///
-    /// - `Break(value)`: it is done, unless a reshard is [pending](Shard::check) because a worker crashed, released
-    ///   early or joined. Then the worker waits for another range, and the work runs again. Otherwise the range is
-    ///   acknowledged, and the run returns `Some(value)`.
-    /// - `Continue(())`: it is never done. The range is held until a reshard is requested; then another range
-    ///   is acquired. Work that looks for new rows does so itself, until [`Shard::stopped`]. If it never breaks,
-    ///   name the type: `ControlFlow::<()>::Continue(())`.
+    /// - `Break(value)` means that the worker is done. The range is acknowledged, and the run returns `Some(value)`.
+    ///   But if a reshard is [pending](Shard::check), because a worker crashed, released early or joined, the worker
+    ///   waits for another range instead, and the work runs again.
+    /// - `Continue(())` means that the worker is never done. It holds the range until a reshard is requested, and then
+    ///   acquires another range. To pick up new rows meanwhile, loop inside the work until [`Shard::stopped`]. If the
+    ///   work never breaks, name the type: `ControlFlow::<()>::Continue(())`.
     ///
-    /// When a reshard is requested or `stop` completes, the work is signalled to stop ([`Shard::stopped`]), and the run waits
-    /// for it, which delays all workers. **After either signal, `Break` never means done**, because the work may have
-    /// left rows. So the range gets no ack, and after a reshard the work runs again. Work to which [`Shard::check`] has
-    /// returned `true` runs again, too. The run notices `stop` only when the work yields, so a loop whose awaits are
-    /// always ready must call `yield_now`.
+    /// When a reshard is requested or `stop` completes, the work is notified through [`Shard::stopped`]. The run then
+    /// waits for the work to return, which delays all workers. **After either signal, `Break` never means done**,
+    /// because the work may have skipped rows. So the range is not acknowledged, and after a reshard the work runs
+    /// again. The work also runs again if [`Shard::check`] has returned `true` to it. The run notices `stop` only when
+    /// the work yields, so a loop whose awaits are always ready must call `yield_now`.
     ///
     /// When the range is lost, the work is dropped at its next await, its result does not count, and another range is
     /// acquired. Before a step that must not happen after a loss, check [`Lease::is_valid`](crate::Lease::is_valid),
     /// write with [`Grant::multi`](crate::recipes::Grant::multi), or pass on
     /// [`Grant::token`](crate::recipes::Grant::token).
     ///
-    /// So the work gets each row until it is done, and some rows more than once: it must mark rows that are
-    /// done.
+    /// So the work can see a row more than once, and must record which rows are done.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -81,24 +80,27 @@ impl ShardLock {
     /// # Ok(()) }
     /// ```
     ///
-    /// **`Some` does not mean that all rows are done.** A crash is noticed only when the worker's session expires, and
-    /// workers that finish before then return. So a range stays undone if all other workers finish before its worker
-    /// fails or is stopped, or before its crash is noticed. The lock does not know your rows. So keep the range until
-    /// the rows of *all* ranges are done, or until [`Shard::stopped`], as the example does. Do not call `run` again while
-    /// rows are undone: each call causes a reshard, so idle workers keep interrupting the busy ones, and a slow row may
-    /// never be done.
+    /// **`Some` does not mean that all rows are done**, because the lock does not know your rows. A crash is noticed
+    /// only when the worker's session expires, and workers that finish before then return. So a range stays unfinished
+    /// if all other workers finish before its worker fails or is stopped, or before its crash is noticed.
+    ///
+    /// To prevent that, keep the range until the rows of *all* ranges are done, or until [`Shard::stopped`], as the
+    /// example does. Do not call `run` again while rows are unfinished: each call causes a reshard, so idle workers
+    /// would keep interrupting the busy ones, and a slow row might never be done.
     ///
     /// Returns `None` if `stop` completed before the work was done. By then the work has ended and the range is
-    /// released. A worker without a range waits up to 2 s until its node is deleted, and then leaves that to the background.
+    /// released. A worker without a range waits up to 2 s until its node is deleted, and then leaves that to the
+    /// background.
     ///
     /// # Errors
     ///
-    /// An error of the work ends the run without an ack, as in [`Election::run`](crate::recipes::Election::run).
-    /// After its own transient errors, the run acquires again, with a pause. Once it has held a range, it does the same
-    /// after rejected credentials, or while its cell is removed. Other errors end it, such as
-    /// `NoAuth`, including when a holder cannot check for a reshard; the range is then released first. So a foreign
-    /// child of the path ends each worker with `BadArguments` at the next reshard.
-    /// `SessionExpired` if the connection is bound to a session that has ended.
+    /// - An error of the work ends the run without an ack, as in [`Election::run`](crate::recipes::Election::run).
+    /// - Permanent errors, such as `NoAuth`, end the run. If a holder cannot check for a reshard, it releases its range
+    ///   first. For example, a foreign child of the path ends each worker with `BadArguments` at the next reshard.
+    /// - `SessionExpired` if the connection is bound to a session that has ended.
+    ///
+    /// After a transient error of its own, the run pauses and acquires again. Once it has held a range, it also keeps
+    /// trying if its credentials are rejected, or while its cell is removed.
     ///
     /// # Cancel safety
     ///

@@ -89,8 +89,9 @@ impl Shard {
 
     /// The number of the range in its generation, from 0.
     ///
-    /// Together with the [`token`](Grant::token) it identifies the range forever. All ranges of a generation
-    /// have the same token, and later generations have greater tokens. So the token alone fences a position.
+    /// Together with the [`token`](Grant::token), it identifies the range uniquely. All ranges of a generation have the
+    /// same token, and later generations have greater tokens. So the token alone is enough to fence the writes to a
+    /// row.
     pub fn index(&self) -> usize {
         self.assignment.index
     }
@@ -126,8 +127,8 @@ impl Shard {
     /// Waits until a reshard is requested or the range is lost. A request is final, and reaches all holders.
     ///
     /// A [pending](Self::check) reshard is requested once all holders have shown that they are alive, which their
-    /// guards do in the background. That takes a few round trips, or lasts until a crashed holder's session expires.
-    /// A lost watch delays it by about a session timeout. Transient errors and rejected credentials do not end the wait.
+    /// guards do in the background. That takes a few round trips, or lasts until a crashed holder's session expires. A
+    /// lost watch delays it by about a session timeout. Transient errors and rejected credentials do not end the wait.
     ///
     /// # Errors
     ///

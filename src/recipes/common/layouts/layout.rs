@@ -6,8 +6,8 @@ use crate::model::{Error, ErrorKind, Result, ZkPath};
 
 /// The library whose nodes a recipe uses, so that clients of that library can share its path.
 ///
-/// Clients take turns if they use the same layout. Each recipe's `with_layout` describes the nodes and their limits.
-/// A recipe that has no such layout fails with `BadArguments` when it is used.
+/// Clients exclude each other if they use the same layout. Each recipe's `with_layout` describes the nodes and their
+/// limits. If a recipe does not support the layout, it fails with `BadArguments` when it is used.
 ///
 /// | recipe | `Native` is | other layouts |
 /// |---|---|---|
@@ -32,29 +32,38 @@ use crate::model::{Error, ErrorKind, Result, ZkPath};
 /// !lock-!latch-!__WRIT__!<role>-<id>__lock__0000000007
 /// ```
 ///
-/// The role is `write`, `read`, `lead` or `permits-<count>`. The rest makes other libraries wait for the node: Curator's
-/// mutex, latch and read-write lock each sort by the text after their own word, where `!` comes first, and Kazoo looks
-/// for `__lock__` before the number. The random id keeps a former holder from being taken for its successor,
-/// so its `multi` or release never hits that successor.
-/// In a shell, put the name in single quotes.
+/// The role is `write`, `read`, `lead` or `permits-<count>`. The random id keeps a former holder's `multi` or release
+/// from hitting the node of its successor. In a shell, put the name in single quotes.
 ///
-/// Behind an older contender with any other name, a default recipe fails with `BadArguments`, and names the layout that
-/// takes turns with it. It cannot wait, because a client of Curator would wait for it in turn. A `Lock` and an `RwLock`
-/// share one queue. Of any other two default recipes at one path, the later one fails.
+/// The rest of the name makes other libraries wait for the node. Curator's mutex, latch and read-write lock each sort
+/// names by the text after their own keyword, and `!` sorts first. Kazoo looks for `__lock__` before the number.
 ///
-/// ZooKeeper's own `WriteLock` recipe holds beside a default lock, and go-zookeeper's `Lock` fails and leaves its node.
-/// So each needs a chosen layout.
+/// If a recipe in the default layout finds an older contender with any other name, it fails with `BadArguments`, and
+/// the error names the layout to choose. It cannot wait instead, because a Curator client would wait for it in turn.
 ///
-/// A lock or an election does not exclude Curator's semaphores, such as `InterProcessSemaphoreMutex`, or Vitess's
-/// `ZElector`, if they arrive later, because they use only subdirectories. A [`Semaphore`](crate::recipes::Semaphore)
-/// keeps Curator's out. Kazoo's semaphore counts a lock's node as one permit.
+/// A `Lock` and an `RwLock` at the same path share one queue. If any other two recipes in the default layout use the
+/// same path, the later one fails.
+///
+/// Some clients do not wait for the default name:
+///
+/// - ZooKeeper's own `WriteLock` recipe acquires while a default lock is held, and go-zookeeper's `Lock` fails and
+///   leaves its node behind. To share a path with either, choose a layout.
+/// - Curator's semaphores, such as `InterProcessSemaphoreMutex`, and Vitess's `ZElector` use only subdirectories. So if
+///   they arrive later, a lock or an election does not exclude them. A [`Semaphore`](crate::recipes::Semaphore) does
+///   keep Curator's semaphores out.
+/// - Kazoo's semaphore counts a lock's node as one permit.
 ///
 /// # Shared lock paths
 ///
-/// With a chosen layout, a lock or an election waits for all other contenders, but only that library and this crate
-/// are sure to wait for it. An older ephemeral child with an unknown name that ends in ten digits counts as an exclusive
-/// holder, unless the name ends in `-` and 32 hexadecimal digits. Such children cost one more round trip in any layout,
-/// even if they are persistent. An unreadable one counts as ephemeral, so it can block the lock until it is deleted.
+/// If you choose a layout, a lock or an election waits for all other contenders. But only clients of that library and
+/// of this crate are sure to wait for it.
+///
+/// An older ephemeral child with an unknown name that ends in ten digits is treated as an exclusive holder, unless the
+/// name ends in `-` and 32 hexadecimal digits. In any layout, children with these names cost one more round trip, even
+/// if they are persistent. If the child is unreadable, it is assumed to be ephemeral, so it can block the lock until it
+/// is deleted.
+///
+/// The layouts have these limits:
 ///
 /// - Keep other children out of a directory that `go/zk`, zksync or a `LeaderLatch` uses, because those clients wait
 ///   for them or fail.
@@ -77,7 +86,7 @@ pub enum Layout {
     Native,
     /// Vitess's old package `go/zk`, and menagerie.
     Vitess,
-    /// `zk2topo`, the topology server of today's Vitess.
+    /// `zk2topo`, the topology server of current Vitess releases.
     VitessTopo,
     /// Apache Curator.
     Curator,
