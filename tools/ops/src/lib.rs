@@ -9,9 +9,9 @@
 //! | What is wrong, or soon will be? | [`doctor`], [`check_files`] |
 //! | May this member stop? Has it rejoined? | [`reserve_stop`], [`wait_for`], [`RollingRestart`] |
 //!
-//! The obvious signs mislead: a removed member reports "follower", and a leader with a stalled disk looks perfect. So
-//! each member must commit a transaction through its own session. `members::survey` records the servers' replies, and
-//! `members::judge` draws conclusions without I/O, so that recorded [`Survey`]s can be replayed.
+//! `srvr`, `ruok` and `synced_followers` all look healthy for a member that was removed, or whose disk has stalled. So
+//! each member must commit a no-op transaction through its own session. `members::survey` records the servers' replies,
+//! and `members::judge` draws conclusions without I/O, so that recorded [`Survey`]s can be replayed.
 //!
 //! Every check is passed, failed, or unchecked with a reason: see [`Report`]. A server that cannot be reached, does
 //! not let this client in, or replies in an unknown format is unchecked, and never down or healthy.
@@ -25,9 +25,6 @@
 //! assert_eq!(reports[0].verdict, Verdict::Healthy);
 //! # Ok(()) }
 //! ```
-//!
-//! A health check commits a no-op transaction through each member, because `srvr`, `ruok` and `synced_followers` all
-//! look healthy for a member that was removed or whose disk has stalled.
 
 mod doctor;
 mod maintenance;

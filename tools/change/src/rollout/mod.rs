@@ -3,6 +3,8 @@
 //! A [`Plan`] lists writes together with the nodes that they replace. A [`Rollout`] applies it in waves of cells,
 //! and [usually](Rollout::run) rolls it back after a failure. The models are `terraform plan` and `kubectl rollout`.
 //!
+//! The guide `etc/docs/changes.md` describes what users see, and lists the limits of plans, undos and moves.
+//!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 //! use zkcells_change::rollout::{self, Edit, Plan, Rollout, RolloutOptions, Unsupervised};
@@ -38,24 +40,23 @@
 //!
 //! With waves, the written cells are read again after each check. So a canary that was reverted stops the rollout.
 //!
-//! In the round trip between that read and the write, only the version that the write names is checked. That misses a
-//! node that is created again with the same version, a new ACL before a set, and new data before a new ACL.
+//! Between that read and the write, the server checks only the version that the write names. "Races with other clients"
+//! in `etc/docs/changes.md` lists what this can miss.
 //!
 //! # Atomicity
 //!
-//! The creates, sets and deletes of a cell are sent in transactions of up to 60 kB. A small change is therefore atomic
-//! in each cell, unless it changes ACLs or has blind edits, which are sent alone. A [`Plan::transaction`] is always one
-//! request. Nothing is atomic across cells. Up to 16 transactions are sent without waiting for a reply, but a delete
-//! always waits for the creates and sets before it.
+//! The creates, sets and deletes of a cell are sent in transactions of up to 60 kB, whereas changes of ACLs and blind
+//! edits are sent alone. A [`Plan::transaction`] is always one request. Nothing is atomic across cells. Up to 16
+//! transactions are sent without waiting for a reply, but a delete always waits for the creates and sets before it.
 //!
 //! # Lost replies and new sessions
 //!
 //! After an unknown outcome, `zk rm -r --no-undo`, copies, syncs and plans continue, up to five times in a row without
 //! progress.
 //!
-//! - `zk rm -r --no-undo` stops if its top node is gone or was recreated.
-//! - The others fail with `OutcomeUnknown` if another client has changed the nodes. A delayed duplicate request can
-//!   leave a sequence counter too high.
+//! - `zk rm -r --no-undo` stops if the root of its subtree is gone or was recreated.
+//! - Copies, syncs and plans fail with `OutcomeUnknown` if another client has changed the nodes. A delayed duplicate
+//!   request can leave a sequence counter too high.
 //! - A rename's deletes fail with `OutcomeUnknown` instead of continuing.
 //!
 //! `zk rm -r --no-undo`, copies, renames and plans fail with `WrongEnsemble` if a new session reaches a different
@@ -63,44 +64,6 @@
 //!
 //! After any reconnect, a subtree copy also verifies one write from each `multi` that it sent, and fails if a restore
 //! has undone it. It does not verify ACLs, or nodes that are too large for a `multi`.
-//!
-//! # Rare cases of plans
-//!
-//! - `zk mv` misses changes to a node's ACL or sequence counter just before the delete.
-//! - `zk` cannot detect a node recreated with the same version just before a write or delete.
-//! - The plan of a copy with `--no-acl` masks all values.
-//! - After five version conflicts, a single-node `set` says that it cannot be undone, and skips the version check. An
-//!   undo would leave such a busy node anyway.
-//! - `undo` and `apply` fail if the address now belongs to another ensemble. They may not notice a clone of the
-//!   ensemble at the same address, or an ensemble that was or has become empty.
-//! - Servers accept any `digest` password. If you authenticate as several users and mistype one, a rebuilt hash is
-//!   wrong.
-//! - A new node does not follow an ACL that its parent gets after it was read. A lock or a queue worker reads it at its
-//!   start.
-//!
-//! # Rare cases of undo
-//!
-//! - ZooKeeper checks either the data version or the ACL version of a write. If new data arrives just before undo
-//!   widens an ACL, undo narrows it again and exits with 3, unless the reply is lost. Undo does not notice an ACL that
-//!   changes just before it sets or deletes the node.
-//! - Servers do not identify containers, so undoing a `set` can silently write to a node that was recreated as a
-//!   container. So can a restore, if that container has data.
-//! - An `auth` entry in a plan matches any one user with those permissions. Without `ADMIN`, `digest` entries are
-//!   compared by user name. Before ZooKeeper 3.7, a newly added user can be mistaken for a sync's temporary entry.
-//! - An undo that restores ACLs can need a second round, which restores again what was consumed since the first. If it
-//!   redoes a change with temporary ACLs, a second round or a repeat can report such a node as changed.
-//! - Undo refuses to delete or overwrite a node that a later move created, unless it moves that node back. It misses
-//!   moves that are still running, or used `--no-undo`, another journal or another address. It also refuses after a
-//!   move to the same path at any `zk://` address.
-//! - The copy of a move in two changes counts as a later move even after you have deleted it.
-//! - If a move's source is restored before the delete is confirmed, and clients then write a node past its old version,
-//!   a rollback deletes that node's copy. Unless the move used `--no-undo`, `zk undo ID --show OLD_PATH` prints its
-//!   data.
-//! - In a move in two changes, a copy that fails is rolled back without checking the source, and `--show` cannot print
-//!   it.
-//! - If an undo is interrupted just as it restores the only top node of a tree, the next attempt needs `--other-tree`.
-//! - If a node's data has changed, undo does not restore a more permissive ACL, which could expose the new data.
-//! - The undo of a completed move keeps the copies if the source has been restored to older data.
 
 mod acls;
 mod apply;

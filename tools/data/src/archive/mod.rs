@@ -1,4 +1,6 @@
-//! Backup files. The guide is `etc/docs/backups.md`.
+//! Backup files.
+//!
+//! The guide `etc/docs/backups.md` describes what a backup keeps, and lists its limits, also with ClickHouse Keeper.
 //!
 //! # Example
 //!
@@ -22,25 +24,10 @@
 //! # Ok(()) }
 //! ```
 //!
-//! # Rare cases of backups and copies
+//! # Sharing a connection
 //!
-//! - A copy from a directory also uses a `zknode.acls` above that directory. It refuses symbolic links inside the
-//!   directory, except in a Kubernetes volume.
-//! - Backups use bulk reads. A consistent backup finally rereads the changed nodes in one request of up to 8 MiB, which
-//!   can exceed `max_read_bytes` if they have just grown. On a slow network, that can delay other calls and cost a
-//!   lock.
-//! - Consistent backups send multi-reads even with `"merge_reads": false`.
-//! - If `restore --only` is interrupted, a private parent that it created can keep an ACL entry for your credentials.
-//!   Undo removes it, but a rerun does not.
-//!
-//! # ClickHouse Keeper
-//!
-//! The tools have never run against Keeper, so these limits are expected, but not observed:
-//!
-//! - Consistent backups of a changing tree need multi-reads, which Keeper has in another format.
-//! - Sequence counters are unknown, so backups store upper bounds.
-//! - Copies, comparisons and backups of a whole ensemble omit `/keeper`. A `/keeper` on the ZooKeeper side is reported
-//!   as skipped if it cannot be compared or copied.
+//! A consistent backup ends with one large multi-read. On a slow network, that reply can delay the other calls on its
+//! connection for long enough to lose a lock.
 
 mod base;
 mod cut;

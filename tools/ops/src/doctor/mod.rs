@@ -63,17 +63,12 @@ const SESSIONS_PAUSE: Duration = Duration::from_millis(500);
 ///
 /// # Limits
 ///
-/// - `busy-client` reports an address with most of the connections (at least 100), or a session with most of the
-///   watches (at least 10,000). It lists the watches only of servers that have at most 500,000.
-/// - `ephemerals-near-limit` counts only the checked nodes.
-/// - `settings-differ` compares `tickTime`, `initLimit`, `syncLimit`, session timeouts and `maxClientCnxns`; with the
-///   admin server, also `jute.maxbuffer`, `enforceQuota`, `forceSync` and `skipACL`.
-/// - `peer-port` needs a route to the election and quorum ports. `quota-not-enforced` needs the admin server, or a full
-///   quota. `unsafe-setting` needs the admin server, though `mntr` is enough for `forceSync=no`.
+/// `zk doctor --help` and `etc/docs/operating.md` describe the checks and their limits. In addition:
+///
 /// - `mixed-lock-names` also reports an election that `zk elect` shares with another library.
-/// - A check of a limit reports a failure, not a warning, where reaching that limit breaks something.
-/// - `no-vote` finds only servers in the connect string. `zk doctor` never skips `no-quorum` and `configuration`.
-/// - The time left is estimated from two readings at least 2 s apart; for ephemeral nodes, from the last ten minutes.
+/// - A value near its limit is a failure rather than a warning if reaching the limit would break something.
+/// - The time until a limit is reached is estimated from two readings at least 2 s apart. For ephemeral nodes, it is
+///   estimated from the last ten minutes.
 ///
 /// # Examples
 ///

@@ -88,19 +88,12 @@ impl Permit {
 ///
 /// # Limits
 ///
-/// - A reservation never expires. A status report shows its holder, and warns after an hour.
-/// - A member that is already down may be stopped. After frequent elections, the gate refuses. With `leaderServes=no`,
-///   only the leader may stop. No member may stop while the dynamic configuration has a host such as `0.0.0.0`.
-/// - No running voter may stop while another voter's election or quorum port is seen to be closed.
-/// - Before the leader stops, the gate checks the other voters' addresses, and refuses if one of their
-///   certificates expires within 10 minutes. It cannot see a firewall between them, their quorum certificates, or their
-///   free disk space.
-/// - Only `hash` and the admin server show digests, and only after every 128th transaction.
-/// - A voter that does not commit, or a node that may not be read, leaves `trees-differ` unchecked. Unless all members
-///   are known to compute digests, such a node fails the gate.
-/// - A voter whose machine is off, or whose port forward refuses connections, counts as unreachable unless `mntr` shows
-///   that the leader has lost it.
-/// - Each other voter must be reachable at an address that leads to it alone, so a load balancer is not enough.
+/// `zk member can-stop --help` and "Limits of the gates" in `etc/docs/operating.md` list when the gate refuses, and
+/// what it cannot check. In addition:
+///
+/// - A voter that does not commit, or a node that may not be read, leaves `trees-differ` unchecked.
+/// - A voter whose machine is off, or whose port forward refuses connections, is treated as unreachable rather than
+///   down, unless `mntr` shows that the leader has lost it.
 ///
 /// # Examples
 ///

@@ -88,35 +88,12 @@ const LOGIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Its read port shows all cells as `/zk/<cell>/…`, and rejects writes. A [cell port](Self::bind_cell) shows one cell
 /// as `/`, and behaves like its servers.
 ///
-/// Any number of gateways can serve the same cells, and need no coordination. The
-/// guide `etc/docs/gateway.md` lists how they differ from ZooKeeper.
+/// Any number of gateways can serve the same cells, and need no coordination. The guide `etc/docs/gateway.md` describes
+/// how they differ from ZooKeeper, how they behave under faults, and their limits. Unlike `zk gateway`, this type does
+/// not refuse to open a port beyond loopback without TLS or a login.
 ///
 /// Dropping it closes all connections. Sessions and ephemeral nodes stay until their timeout, so clients can
 /// resume them at another gateway.
-///
-/// # Limits
-///
-/// - Unlike `zk gateway`, it opens a port beyond loopback without TLS or a login.
-/// - On an empty ensemble, a cell port creates the root with the cell's `acl`, unless that is `creator` or anonymous
-///   clients may not create it. That `acl` never applies to nodes that clients create. A reload can correct a wrong
-///   `root` only if the gateway reports it as missing, and has never found it.
-/// - A gateway with a client certificate expands `auth` ACL entries to the client's `digest` and SASL identities.
-/// - `/readyz?cell=nyc` fails unless `nyc` is up. Use it for the cell port of `nyc`.
-/// - If no cell is up, `/readyz` fails. `isro` then replies `ro` if a cell is read-only or has a stale cache, and only
-///   clients that allow read-only mode can connect. Otherwise `isro` replies `null`, and nobody can connect. `srvr` and
-///   `mntr` report the same states, and `conf` lists the cell ports.
-/// - If a cell's servers are in read-only mode, clients that allow this mode read from them, on either kind of port.
-/// - The read port rejects `reconfig`. A non-sequential create there fails like a read if the cell is down.
-/// - Each client and each connection to a cell needs a file descriptor. Writes and cache misses go to the cell, so its
-///   capacity bounds their throughput. A full cache evicts its oldest entries.
-/// - A cell counts as up for 2 s after its connection breaks, or about 5 s after its servers stop responding.
-/// - A client's unsent replies can exceed their limit by one reply and 128 KiB of cache hits, and its watches by one
-///   `setWatches`. HTTP takes a quarter of the cache while it is in use.
-/// - A TLS handshake may take 10 s. Refusals are logged, except for connections that send nothing.
-/// - HTTP has 1,024 connections, each idle for at most 75 s; further ones wait. The metrics port has 32, and waits 3 s.
-///   Pages of other sites cannot write with a browser's stored password.
-/// - When a table of `/v1/top` reaches 1,792 rows, it keeps only the 100 largest by each measure, so a rate can be too
-///   low. Paths are truncated at 256 bytes.
 ///
 /// # Examples
 ///
@@ -131,69 +108,28 @@ const LOGIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// # Ok(()) }
 /// ```
 ///
-/// # Faults
-///
-/// No fault expires a session of the read port:
-///
-/// | fault | clients of the read port |
-/// |---|---|
-/// | a server fails, or the shared session expires | receive their events late. Clients with watches or requests on a dedicated session in that cell are disconnected |
-/// | a cell is down | get `ConnectionLoss` after half the session timeout, or earlier if a request for another cell is waiting. Clients with such a request or a watch there are disconnected |
-/// | a cell is wiped or restored | are disconnected if they watch it, and their watches fire, if the gateway notices |
-/// | the connection or the gateway fails | resume at any gateway, and receive the events that they missed |
-///
-/// A stale read can be older than an earlier `sync`. If it is also older than what a Rust client has seen at another
-/// gateway, its watch can miss that change after the next reconnect.
-///
-/// # Rare cases of the read port
-///
-/// - A client with stale reads stays connected even if another gateway could reach the cell, except for one reconnect
-///   when its gateway reaches no cell. After that, or if a request has failed, it must reconnect when the cell
-///   recovers.
-/// - If a cell rejects a read-port client's credentials, `AuthFailed` comes at the next request, not at `addAuth`.
-/// - To notice changed ACLs, the gateway rereads at most 2,000 watched nodes a second.
-/// - The read port can re-register watches without disconnecting the client. A node that is created and deleted
-///   meanwhile causes no event, and other events come in any order.
-/// - On the read port, the session id and the zxids in reply headers are the gateway's, whereas stats have the cell's
-///   zxids.
-///
 /// # The library as a client
 ///
 /// - On the read port, reads are not merged, and can exceed `max_read_bytes`, because that port has its own limits.
 /// - A gateway hides its servers, so a lost write is not resent just because the server is standalone, or because its
 ///   session has never had an ephemeral node or a lock.
 ///
-/// # Rare cases of operation
+/// # Details that the guide omits
 ///
-/// - Before a cell port resumes a session in a cell with several addresses, it sends a `sync` through each server, to
-///   avoid stalled followers. That takes five round trips without TLS, and a temporary anonymous session on each
-///   server. Concurrent clients share this check. If no server passes it in about a second, as when commits stall, the
-///   session resumes on any server. After a timeout, the check is skipped for 3 s. It cannot detect a partitioned
-///   follower that has local sessions and requires authentication. A server that passes 100 ms after the others gets no
-///   resumed sessions. The check guards against duplicate or late writes, unless `addrs` names a load balancer.
-/// - At a server's `maxClientCnxns`, new connections fail. If a session resumes on a cell port, the gateway frees a
-///   read-port client's connection for it. It cannot free the connections of another gateway at the same IP address.
-/// - At its own connection limits, the gateway disconnects the newest read-port client to admit a cell-port client.
-/// - If a reload removes a host from `addrs`, clients of unlisted hosts reconnect and keep their sessions. All listed
-///   hosts must belong to one ensemble. `Gateway::reload` says which changes disconnect a cell's clients.
-/// - A cell is not served while its secret is unreadable, or while it has a client certificate and the gateway has
-///   neither `--client-ca` nor `--insecure`. The gateway logs that, the metrics and web UI show the cell as down, and
-///   `/v1/cells` shows an empty `address`.
-/// - If the gateway has a client certificate, anonymous clients cannot set an `auth` ACL, nor can SASL clients on
-///   servers before 3.7.
-/// - A cell port refuses to create `/zk/<its cell>` and `/zk/local`. Below such a node that already exists, writes
-///   succeed, because an application may use that tree on purpose.
-/// - A connect string may mix a cell's servers and its cell ports if both show the same node as `/`.
-/// - If a cell does not reply within 1 s, `zk top` and the Clients view show only the cell in place of its paths.
+/// - The read port rejects `reconfig`. If a cell is down, a non-sequential create on that port fails like a read.
+/// - To notice changed ACLs, the gateway rereads at most 2,000 watched nodes a second.
+/// - A read-port client whose request has failed during an outage must reconnect when the cell recovers.
+/// - `srvr` and `mntr` report the same states as `isro`, and `conf` lists the cell ports.
+/// - `/v1/cells` shows an empty `address` for a cell that the gateway refuses to serve.
+/// - Refused TLS handshakes are logged, except for connections that send nothing.
+/// - Pages of other sites cannot write with a browser's stored password.
+/// - At a server's `maxClientCnxns`, a gateway can free only its own connections for a session that resumes, even if
+///   another gateway has the same IP address.
 ///
-/// # Fixed limits
-///
-/// | what | limit | beyond it |
-/// |---|---|---|
-/// | total reply backlog, not counting each client's first 2 MiB | 256 MiB | the client that needs more is disconnected |
-/// | requests of a client | 1,024 or 1 MiB in flight, and as many queued | its requests and pings wait |
-/// | one reply | 64 MiB | `MarshallingError`, or a disconnect |
-/// | credentials of a read-port client | 64, of 16 KiB each | `AuthFailed` |
+/// If a cell has several addresses, a cell port sends a `sync` through each server before it resumes a session. That
+/// check takes five round trips without TLS, and a temporary unauthenticated session on each server, so concurrent
+/// clients share it. A server that passes 100 ms after the others gets no resumed sessions. After a timeout, the check
+/// is skipped for 3 s.
 #[must_use = "dropping it stops the server"]
 #[doc(alias = "zkocc")]
 #[doc(alias = "ZkReader")]
