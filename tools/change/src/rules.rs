@@ -52,7 +52,7 @@ impl Objections {
 /// Returns the objection to the first of `subtrees` that ends with a slash. The root cannot be typed without one.
 pub(crate) fn final_slash(subtrees: &[String]) -> Option<Error> {
     let path = subtrees.iter().find(|path| path.ends_with('/') && *path != "/")?;
-    let why = "the path ends with a slash, as after an empty variable, so nothing was changed; \
+    let why = "the path ends with a slash, perhaps from an empty variable, so nothing was changed; \
                remove the slash to select this node and all below it";
     Some(Error::new("", path.escape_debug().to_string(), ErrorKind::Cancelled).with_detail(why))
 }

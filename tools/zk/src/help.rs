@@ -40,12 +40,12 @@ Paths:
   dns-srv://name/app  the same, on the servers in the SRV records of `name`
 
 Paths can have the wildcards * ? [a-z] {a,b}. Quote them so that the shell does
-not expand them. A change with a cell wildcard shows a plan and asks first; only
-Vitess's unzip does not. Scripts pass --yes, or else get the exit code 1.
+not expand them. If a change has a wildcard for the cell, zk shows its plan and
+asks first. A script must pass --yes, or zk changes nothing and exits with 1.
 
-Printed names can be passed back to zk: special characters are escaped, such as
-[*] for a star. With --literal or --json, names are plain text. A wildcard is
-never taken as part of a name: where one node is expected, it is a usage error.
+You can pass printed names back to zk, because it escapes special characters:
+a star is printed as [*]. With --literal or --json, names are plain text. Where
+zk expects one node, a wildcard is a usage error, and not a part of the name.
 
 A cell is a named ZooKeeper ensemble. Cells are listed in $ZK_CLIENT_CONFIG, or
 in zk_client.json in /etc/zookeeper and ~/.config/zookeeper. With --server, or with
@@ -58,8 +58,8 @@ Exit codes:
   0  success
   1  error, explained on stderr
   2  usage error; nothing was done
-  3  partial result: some cells or subtrees could not be read; or the compared
-     trees differ; or a check has a warning; or a finished change needs attention
+  3  the result needs attention, for example because some cells or subtrees could
+     not be read, trees differ, a check has a warning, or a change is incomplete
   4  a lock, leadership or node was lost
   5  a lock, leadership or node was not acquired within --timeout; or a member
      cannot be spared; or zk grep found nothing

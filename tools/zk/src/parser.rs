@@ -141,7 +141,7 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
     };
     if let Some(long) = empty_option(&command, &matches) {
         let why = format!(
-            "--{long} is empty, as after an unset variable; give it a value, or leave it out\n"
+            "--{long} is empty, perhaps from an unset variable; give it a value, or leave it out\n"
         );
         return Err(clap::Error::raw(clap::error::ErrorKind::InvalidValue, why));
     }

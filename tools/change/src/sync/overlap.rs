@@ -321,7 +321,7 @@ fn creation(stat: &Stat) -> (i64, i64) {
 }
 
 fn overlap_error(from: &ZkPath, to: &ZkPath) -> Error {
-    let why = format!("it overlaps with {from}; choose a place outside of the source");
+    let why = format!("it overlaps with {from}; choose a path outside of the source");
     Error::new(OPERATION, to, ErrorKind::BadArguments).with_detail(why)
 }
 

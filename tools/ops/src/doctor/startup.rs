@@ -146,7 +146,7 @@ fn read_properties(file: &Path) -> io::Result<(BTreeMap<String, String>, Option<
 fn encoding_problem(bytes: &[u8]) -> Option<&'static str> {
     match zkcells_text::split_mark(bytes) {
         (Some(Mark::Utf8), _) => {
-            Some("ZooKeeper takes its byte order mark for a part of its first line")
+            Some("ZooKeeper treats its byte order mark as a part of its first line")
         }
         (Some(Mark::Utf16), _) | (None, [0, ..] | [_, 0, ..]) => {
             Some("it is UTF-16, which ZooKeeper cannot read")

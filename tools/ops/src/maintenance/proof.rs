@@ -600,7 +600,7 @@ impl Proof {
             // A session that cannot be closed expires.
             let _ = session.close().await;
             if !has_opened(id, session.id()) {
-                return Err("its address also leads to another server".into());
+                return Err("its address also reaches another server".into());
             }
             synced.map_err(|err| format!("it commits no transaction: {}", err.kind()))
         };

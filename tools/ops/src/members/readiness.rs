@@ -59,7 +59,7 @@ pub async fn check_readiness(
         return Err(row.status.with_problem());
     }
     let [row] = rows[..] else {
-        return Err(format!("the address leads to several servers; {one_server}"));
+        return Err(format!("the address reaches several servers; {one_server}"));
     };
     let status = row.status.clone();
 

@@ -179,7 +179,7 @@ impl<'a> Roster<'a> {
             let tried = addresses.find(|it| is_inconclusive(it, survey));
             let why =
                 tried.and_then(|it| Some(format!("{}: {}", it.host, state_of(it, survey).1?)));
-            status.problem = why.or_else(|| Some("no address that was tried leads to it".into()));
+            status.problem = why.or_else(|| Some("no address that was tried reaches it".into()));
             self.rows.push(Row { status, seen: None, is_listed: false });
         }
     }

@@ -173,7 +173,7 @@ impl ServerFiles<'_> {
         if !recovery.omitted.is_empty() {
             let paths: Vec<_> = recovery.omitted.iter().map(|path| self.live_path(path)).collect();
             print_message(format!(
-                "not included: the later deletions of {}; to get those instead, undo this restore, and use a later --at",
+                "not included: the later deletions of {}; to restore them instead, undo this restore, and use a later --at",
                 printable(&some_of(&paths))
             ));
             context.count_difference();

@@ -30,7 +30,7 @@ const MAX_NAMED_ZXIDS: usize = 5;
 /// The options that allow a copy that would otherwise be refused.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct GuardArgs {
-    /// Copy a tree even if it could not be read as it was at one zxid
+    /// Copy a tree even if it could not be read consistently, as of one zxid
     #[arg(long)]
     allow_inconsistent: bool,
     #[command(flatten)]
@@ -42,7 +42,7 @@ pub(crate) struct GuardArgs {
 /// The option that lets a copy open data to clients that have not authenticated.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct PublicArgs {
-    /// Keep the source's ACLs even if anyone may then read or write a node in a protected place
+    /// Keep the source's ACLs even if that makes a protected node public, or creates a public node below a protected one
     #[arg(long)]
     allow_public: bool,
 }
@@ -57,7 +57,7 @@ impl PublicArgs {
 /// The option that limits the writes for counters and versions.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct StepArgs {
-    /// The most steps by which counters and versions are raised; each is a write
+    /// The maximum number of writes for raising sequence counters and versions, which rise by one per write
     #[arg(long, value_name = "N", default_value_t = DEFAULT_MAX_STEPS)]
     max_steps: u64,
 }

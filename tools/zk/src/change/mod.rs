@@ -74,14 +74,14 @@ pub(crate) struct PlanArgs {
     /// Wait this long after each wave, before its check
     #[arg(long, value_name = "DURATION", value_parser = zkcells_text::parse_duration, help_heading = HEADING)]
     pause: Option<Duration>,
-    /// Run this shell command after each wave, whose cells are in $ZK_CELLS, separated by spaces; if it fails, the change is rolled back
+    /// Run this shell command after each wave, and roll the change back if it fails. $ZK_CELLS has the cells of the wave, separated by spaces
     #[arg(long, value_name = "COMMAND", help_heading = HEADING)]
     check: Option<String>,
     /// How long one check may take [default: 10m]
     #[arg(long, value_name = "DURATION", value_parser = zkcells_text::parse_duration, help_heading = HEADING)]
     #[arg(requires = "check")]
     check_timeout: Option<Duration>,
-    /// Keep the data of this change out of the journal; it cannot be undone then
+    /// Do not record the data of this change in the journal; it then cannot be undone
     #[arg(long, help_heading = HEADING)]
     pub(crate) no_undo: bool,
 }

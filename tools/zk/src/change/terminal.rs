@@ -75,7 +75,7 @@ pub(crate) async fn approve(
     let yes = args.confirm.yes && assessed.objections.final_slash.is_none();
     if let Some(err) = &assessed.objections.final_slash {
         print_message(format!(
-            "{} ends with a slash, as after an empty variable; this selects all of it",
+            "{} ends with a slash, perhaps from an empty variable; this selects all of it",
             err.path()
         ));
     }

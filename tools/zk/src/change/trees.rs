@@ -244,7 +244,7 @@ impl TreeCopy<'_> {
             Some(PathFilter::new(move |path| !path.components().skip(depth).any(is_git)));
         let copy = plan_sync(&directory, &target, &options, &mut visit).await?;
         if copy.edits.deletes() > 0 && !directory.has_files() && !self.allows_empty {
-            let why = "the directory has no file for any node below this one, as after a failed checkout; add --allow-empty to delete those nodes";
+            let why = "the directory has no file for any node below this one, perhaps after a failed checkout; add --allow-empty to delete those nodes";
             return Err(Error::new("", top, ErrorKind::BadArguments).with_detail(why));
         }
         Ok(copy)

@@ -120,8 +120,9 @@ struct AclChangeArgs {
 MODE is an entry, one of + - =, and permissions. The entry is SCHEME:ID, or n for
 the first entry of each ACL. Use `zk acl` to add and remove entries.
 Permissions: c create and d delete children, r read, w write, a admin (set ACL).
--R lists the subtree before any change, so it cannot reach below unreadable nodes.
-If MODE makes them readable, add --partial, and repeat the command until it succeeds.
+-R lists the subtree before it changes anything, so it cannot reach the descendants of an
+unreadable node. If MODE makes that node readable, add --partial, and repeat the command
+until it succeeds.
 
 Examples:
   zk chmod n-w /zk/nyc/app/config

@@ -41,11 +41,13 @@ A backup is the state of each cell at one zxid, read without stopping its writer
 It contains data, ACLs and stats, and records where and when it was made. Servers report
 container and TTL nodes as persistent nodes; see zk restore --container.
 
-An existing file is replaced only by a complete and consistent backup. If a subtree
-cannot be read, a cell has no root node, the tree is too busy, or the servers are
-older than 3.6, the file is marked as partial or inconsistent, and the exit code is 3.
-If FILE already exists, such a backup is written to FILE.partial. So is the backup of a
-cell that has lost all nodes of FILE, or has a lower zxid; move FILE away to accept that.
+Only a complete and consistent backup replaces an existing FILE. The backup is marked as
+partial or inconsistent if a subtree cannot be read, a cell has no root node, the tree is
+too busy, or the servers are older than 3.6. zk then exits with 3, and writes the backup
+to FILE.partial if FILE already exists.
+
+The same happens if a cell seems to be wiped, because it has lost all the nodes in FILE,
+or has a lower zxid than FILE records. If you expect that, move FILE away.
 
 The tree is first copied to a temporary file in $TMPDIR.")]
 pub(crate) struct BackupArgs {
@@ -61,7 +63,7 @@ pub(crate) struct BackupArgs {
     /// Do not save ACLs
     #[arg(long)]
     no_acl: bool,
-    /// An earlier backup of the same paths; it provides the ACLs that have never changed
+    /// An earlier backup of the same paths, from which to take the ACLs that have never changed instead of reading them again
     #[arg(long, value_name = "FILE", conflicts_with = "no_acl")]
     base: Option<PathBuf>,
     /// Skip this subtree; a path relative to each PATH, without wildcards. It must exist below one PATH

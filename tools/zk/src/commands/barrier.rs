@@ -15,7 +15,8 @@ use crate::input::target;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 A barrier is closed while its node exists. It stays closed after zk exits.
-Any client that its parent's ACL admits may create or delete the node. `unset` refuses a node with other data.
+The ACL of the node's parent decides who may close or open it. `unset` refuses to
+delete a node whose data is not a barrier's.
 
 Exit codes of `wait`: 0 the barrier is open; 5 it was not open within --timeout;
 1 no server responded, or another error.")]

@@ -28,7 +28,7 @@ pub(crate) struct CatArgs {
     /// Do not decode the data on a terminal; only escape control characters
     #[arg(long)]
     raw: bool,
-    /// Print each path before its data; a terminal gets them whenever there are several nodes
+    /// Print each path before its data; on a terminal, this is the default for several nodes
     #[arg(short)]
     long: bool,
     #[command(flatten)]

@@ -77,19 +77,19 @@ write file:/tmp/x for the file /tmp/x. If there are several sources, or the
 destination ends with a slash, each source is copied into the destination under
 its own name. Existing data is overwritten. Use zk sync for an exact copy.
 
-A copy of a protected node never grants more permissions than the original. A new
-node gets the same ACL, and an existing node with a more permissive ACL is refused.
-With -r, its ACL is replaced instead, provided that no client gains a permission
-and the node keeps an administrator. A new node that anyone could read or write,
-although its parent denies that, needs --allow-public.
+A copy of a protected node never grants more permissions than the original. A new node
+gets the same ACL, and zk refuses to overwrite a node that has a more permissive ACL.
+With -r, zk replaces that ACL instead, provided that no client gains a permission and
+the node keeps an administrator. To create a node that anyone can read or write below
+a parent that denies that access, pass --allow-public.
 
-With -r, a node with children is a directory, and its own data is in the file
-zknode.data, as for solr zk cp -r. Without that file, a node keeps its data. The ACLs
-of protected nodes are in the file zknode.acls. .git is left out, symbolic links are refused,
-and nothing is deleted. The destination itself becomes the copy, even if it exists.
+With -r, the destination itself becomes the copy, even if it exists, and nothing is
+deleted. A node with children is a directory, and its own data is in the file zknode.data,
+as with solr zk cp -r. If that file is missing, the node keeps its data. The ACLs of
+protected nodes are in the file zknode.acls. zk skips .git, and refuses symbolic links.
 
-Files are overwritten in place. Unless the node is world-readable, the file is
-first made private to its owner; a process that has it open can still read it.")]
+Files are overwritten in place. Unless the node is world-readable, zk first makes the
+file private to its owner, but a process that already has it open can still read it.")]
 #[command(mut_arg("max_steps", |arg| arg.requires("recursive")))]
 #[command(mut_arg("allow_inconsistent", |arg| arg.requires("recursive")))]
 pub(crate) struct CpArgs {

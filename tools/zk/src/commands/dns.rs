@@ -147,7 +147,7 @@ fn check_servable(entries: &[ServiceEntry]) -> Result<(), &'static str> {
         && preferred.any(|it| !it.host.is_empty());
     if is_alias && entries.iter().any(|it| !it.txt.is_empty()) {
         return Err(
-            "a host name is served as a CNAME, which allows no txt beside it; use an IP address",
+            "a host name is served as a CNAME, which cannot have a txt record; use an IP address",
         );
     }
     Ok(())

@@ -35,6 +35,16 @@ are printed. etc/docs/operating.md describes each check.
 If the members show no digests, their trees are compared, unless you name a subtree.
 That reads every node from each member; --skip trees-differ avoids it.
 
+Limits:
+  - settings-differ compares tickTime, initLimit, syncLimit, the session timeouts and
+    maxClientCnxns. With --admin-port, it also compares jute.maxbuffer, enforceQuota,
+    forceSync and skipACL.
+  - unsafe-setting needs --admin-port, although mntr is enough to find forceSync=no.
+  - quota-not-enforced needs --admin-port, or a quota that is already full.
+  - ephemerals-near-limit counts only the nodes in the subtrees that are checked.
+  - no-vote finds only servers that are in the connect string.
+  - no-quorum and configuration cannot be skipped.
+
 Exit codes:
   0  no finding, or only notices
   3  warnings, or the verdict unknown; with --strict, also anything unchecked
@@ -64,7 +74,7 @@ pub(crate) struct DoctorArgs {
     /// Also check that a gateway on this machine can serve the cells safely. This reads every ACL
     #[arg(long)]
     gateway: bool,
-    /// Report counters, sizes and quotas from this share of their limit
+    /// Report counters, sizes and quotas that have reached this percentage of their limit
     #[arg(long, value_name = "PERCENT", default_value = "80", value_parser = parse_percent)]
     warn_at: f64,
     /// Report a data directory with more snapshots than this

@@ -23,7 +23,7 @@ Unreadable subtrees are reported on stderr, their ancestors are marked as partia
 and the exit code is 3.
 
 Examples:
-  zk du /zk                               the sizes of all cells
+  zk du /zk                                  the sizes of all cells
   zk du -a --top 10 --sort children /zk/nyc  the ten nodes with the most children")]
 pub(crate) struct DuArgs {
     /// Print subtrees down to N levels below PATH; deeper nodes are still counted

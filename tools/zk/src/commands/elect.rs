@@ -31,9 +31,9 @@ The command runs once, with the same environment, signals and exit codes as unde
 PATH/leader describes the last leader as JSON. Its --info text is removed at a clean
 exit, but stays after a crash. Only `zk who` shows whether a leader is alive.
 
-Without --names, the elections of Kazoo and Curator wait for zk. If one of their
-candidates, or `zk lock`, is ahead, zk fails. For a candidate, it names the --names
-that takes turns with it.
+Without --names, the elections of Kazoo and Curator wait for zk. zk does not wait for
+them: it fails if one of their candidates, or a `zk lock`, is ahead in the queue. For a
+candidate, the error says which --names to use.
 
 With --names vitess, the candidates are in PATH/candidates, where other libraries do
 not look. With any other --names, there is no PATH/leader.")]
@@ -46,7 +46,7 @@ pub(crate) struct ElectArgs {
     /// Text to publish while this process is the leader, such as its address; - is standard input
     #[arg(long, value_name = "TEXT")]
     info: Option<String>,
-    /// Use the node layout of SYSTEM, to take turns with its clients
+    /// Name the nodes as SYSTEM does, to share the election with its clients
     #[arg(long, value_parser = lock_names(), value_name = "SYSTEM")]
     names: Option<Layout>,
     #[command(flatten)]

@@ -25,60 +25,65 @@ The command's environment:
   ZK_TOKEN_NUMBER  that token as a number of up to 63 bits. It increases with each
                    grant, except after a restore from a backup
 
-If the lock is lost, zk terminates the command and all its child processes:
+zk holds the lock until the command and all its descendants have exited, even processes
+in another Unix session or of another user. If they outlive the command by 5s, zk names
+them on stderr. The lock is not reentrant.
+
+If the lock is lost, zk terminates the command and all its descendants:
   no server responds          TERM 2s before the lease expires, and KILL when it does.
                               By default, a job survives an outage of 8s; for longer
                               ones, such as a frozen leader, raise --session-timeout
   node or session is deleted  TERM immediately, and KILL within a second
   zk is killed or stopped     KILL, before another client can get the lock
 
-The lock is held until the command and all its descendants have exited, even those
-in another session or of another user. If they outlive the command by 5s, zk names
-them on stderr. If no server confirms the release, zk prints a warning, but still
-exits with the command's exit code.
+zk forwards the signals that it receives:
+  TERM              to the command, so a script that traps TERM must pass it on. If any
+                    processes are left when the command has exited, they get TERM too,
+                    and the job has failed
+  HUP, INT          to the command and all its descendants
+  QUIT, USR1, USR2  to the command
+After TERM, HUP or INT, zk sends KILL when --kill-after has passed. The command can use
+the terminal, and may continue after Ctrl-C. Ctrl-Z also stops zk, so the lock is lost
+unless you resume it soon.
 
-The lock is not reentrant. A zk lock under another one says whom it waits for.
+With --once-per, zk skips the command if it was already started in this period, by the
+servers' clock. A run may start up to a tenth of the period early, so the clocks of hourly
+cron jobs may differ by 6 minutes. A run uses up its period even if it fails or is killed.
+To allow another run, delete the node PATH/once-per, which records the last run.
 
-A missing PATH is created as a persistent node. If zk has created it, zk removes it
-at its exit, unless another client holds or awaits the lock by then. PATH also stays
-if it has other children, if its data or ACL was set, with --permits, and with --names
-kazoo, because Kazoo does not create it again. Parents that zk has created stay.
-
-A process keeps running without the lock if zk may not signal it, or if both zk and
-its child `job supervise` are killed. On macOS, zk can also miss a process whose
-parent has exited. On Windows, zk lock is not supported.
-
-TERM is forwarded to the command, and to the processes that are left when it has
-exited; if any were left, the job has failed. So a script that traps TERM must pass
-it on. HUP and INT go to all processes. KILL follows after --kill-after.
-
-QUIT, USR1 and USR2 are forwarded to the command. The command can use
-the terminal, and may continue after Ctrl-C. Ctrl-Z also stops zk, so the lock is
-lost unless you resume it soon.
-
-Without --names, the locks and elections of Kazoo and Curator wait for zk, but
-their semaphores, such as InterProcessSemaphoreMutex, do not. If one of those
-locks, or any other ephemeral child whose name ends in ten digits, is ahead, zk fails
-and names the --names that takes turns with it. So if Kazoo uses PATH, always give
---names kazoo, which also keeps the directory that Kazoo needs.
-
-With --names, only that library is sure to wait for zk. Curator's read-write lock
-also needs --write or --shared. Beside --shared, Kazoo must use WriteLock, because
-its Lock ignores readers. Today's Vitess needs --names vitess-topo, and a PATH that
-ends in /locks, whose parent must exist.
-
-With --once-per, the command is skipped if it was already started in this period,
-by the servers' clock. A run may come a tenth of the period early, so hourly cron
-jobs may differ by 6 minutes. A run counts even if it fails or is killed. To allow
-another one, delete the node PATH/once-per. If that record is from the future or
-from another tree, or its command may not have started, zk fails instead of skipping.
-The record can block other libraries, so --names must be vitess or kazoo, if given.
-
-With --permits, PATH is a semaphore. The first client stores N in PATH, and each
-client uses the lower of that and its own N. To set one limit for all clients, run
+With --permits, PATH is a semaphore. The first client stores its N in PATH, and each
+client uses the stored limit or its own N, whichever is lower. To set one limit for all
+clients, even if their N is lower, run:
   zk set PATH '{\"permits\":5,\"override\":true}'
-Without \"override\", a client with a lower N keeps it. A lower limit stops no running
-command. With --names curator or kazoo, all clients need the same N.
+Lowering the limit does not stop running commands. With --names curator or kazoo, all
+clients need the same N.
+
+To share the lock with another library, pass its name in --names. Only clients of that
+library are then guaranteed to wait for zk.
+  Curator  for its read-write lock, also pass --write or --shared
+  Kazoo    always pass --names kazoo, which also keeps the directory that Kazoo needs. If
+           zk uses --shared, Kazoo must use WriteLock, because its Lock ignores readers
+  Vitess   current versions need --names vitess-topo, and a PATH that ends in /locks and
+           whose parent exists
+Without --names, the locks and elections of Kazoo and Curator wait for zk, but their
+semaphores, such as InterProcessSemaphoreMutex, do not. zk does not wait for them: it fails
+if their lock node, or any other ephemeral child whose name ends in ten digits, is ahead
+in the queue. The error says which --names to use.
+
+Limits:
+  - A process keeps running without the lock if zk may not signal it, or if both zk and
+    its child `job supervise` are killed. On macOS, zk can also miss a process whose
+    parent has exited. On Windows, zk lock is not supported.
+  - If no server confirms the release, zk warns, but exits with the command's exit code.
+  - A zk lock that runs under another zk lock prints the holder that it waits for, even
+    without a terminal, because that holder may be its own ancestor.
+  - If zk has created PATH, a persistent node, it removes PATH when it exits, but not the
+    parents. PATH stays if it still has children, such as other clients' lock nodes, or
+    if its data or ACL was set. It also stays with --permits, and with --names kazoo,
+    because Kazoo does not create it again.
+  - --once-per fails instead of skipping if its record is from the future or from another
+    tree, or if the recorded command may not have started. The record can block other
+    libraries, so the only --names that work with --once-per are vitess and kazoo.
 
 Exit codes:
   the command's own, or 128 plus the number of the signal that killed it
@@ -114,7 +119,7 @@ pub(crate) struct LockArgs {
     #[arg(long, value_name = "N", conflicts_with_all = ["shared", "write", "once_per"])]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     permits: Option<u32>,
-    /// Use the node layout of SYSTEM, to take turns with its clients
+    /// Name the lock nodes as SYSTEM does, to share the lock with its clients
     #[arg(long, value_parser = lock_names(), value_name = "SYSTEM")]
     names: Option<Layout>,
     #[command(flatten)]

@@ -24,10 +24,10 @@ share a zxid. Failed writes are left out. With --json, data is included.
 History goes back as far as the server's logs. A damaged record or a gap is reported
 on stderr, the following logs are read, and the exit code is 3.
 
-Servers log a write before it is committed. If the logs break off at a change of
-leader, the writes that no snapshot confirms are marked `perhaps never committed`,
-and the exit code is 3. To use the snapshots, name the dataDir, and add --log-dir if
-the logs are elsewhere.
+Servers log a write before it is committed. So if the logs are cut off at a change of
+leader, zk marks the writes that no snapshot confirms as `perhaps never committed`, and
+exits with 3. To let zk find the snapshots, pass the dataDir as DIR, and add --log-dir
+if the logs are elsewhere.
 
 Examples:
   zk log /var/lib/zookeeper /app/config       who changed or deleted it, and when

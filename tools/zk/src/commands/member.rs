@@ -32,14 +32,25 @@ const DEFAULT_WAIT: Duration = Duration::from_secs(300);
 pub(crate) enum MemberCommand {
     /// Reserve a member for a stop, if the others can spare it
     #[command(after_help = "\
-Exits with 0 only if all other voters are caught up and voting, and no member is reserved.
-The reservation then makes every further request fail, until \"zk member wait\" or
-\"zk member release\" clears it. Exits with 5 if the member cannot be spared. --timeout keeps trying.
+Exits with 0, and reserves the member, if all other voters are caught up and voting, and no
+member is reserved yet. Every further can-stop then fails, until \"zk member wait\" or
+\"zk member release\" clears the reservation. Exits with 5 if the member cannot be spared.
+To keep trying, pass --timeout.
 
-This needs mntr in 4lw.commands.whitelist, or --admin-port; so do wait and restart.
-Unless the members show digests, their trees are compared. Unless digests are known to be on,
-that needs credentials that may read every node. What could not be checked is printed; before
-the leader stops, that always includes next-election and disk-full.
+Like wait and restart, can-stop needs mntr in 4lw.commands.whitelist, or --admin-port.
+If the members show no digests, zk compares their trees. Pass credentials that can read every
+node, because an unreadable node fails the check unless digests are known to be on.
+
+zk prints what it could not check. For the leader, that always includes next-election and
+disk-full.
+
+Limits:
+  - A member that is already down may be stopped.
+  - zk refuses to stop a member after frequent elections.
+  - With leaderServes=no, only the leader may stop.
+  - zk must reach each other voter at an address of its own, not through a load balancer.
+  - Servers show digests only through hash or the admin server, and only for every 128th
+    transaction.
 
 Example:
   zk member can-stop --cell nyc 2 &&
@@ -54,7 +65,7 @@ Example:
     /// Wait until a member has restarted, is caught up and votes; then clear its reservation
     #[command(after_help = "\
 Exits with 5 if that takes longer than --timeout, by default 5m. The reservation then stays.
-A member that is not reserved need not have restarted.
+If the member is not reserved, zk does not check that it has restarted.
 
 Example:
   zk member wait --cell nyc --timeout 10m 2")]
@@ -101,7 +112,7 @@ pub(crate) struct EnsembleArgs {
 pub(crate) struct GateArgs {
     #[command(flatten)]
     ensemble: EnsembleArgs,
-    /// Accept a result that cannot survive one more failure, as long as a majority remains
+    /// Proceed as long as a majority remains, even if the ensemble could not survive another failure
     #[arg(long)]
     allow_degraded: bool,
     /// Refuse if anything cannot be checked, unless --skip names that check

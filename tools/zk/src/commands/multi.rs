@@ -234,7 +234,7 @@ fn parse(line: &str) -> Result<Option<ScriptLine>, String> {
         Err(err) => words.starts_with(&["set".into()]) && err.kind() == MissingRequiredArgument,
     };
     if lacks_data && comment.starts_with(|first: char| !first.is_whitespace()) {
-        return Err("#text stands in the place of the value; put it in single quotes, or a space after the #".into());
+        return Err("#text is read as a comment, so the value is missing; put it in single quotes, or a space after the #".into());
     }
     parsed.map(Some).map_err(|err| {
         let text = err.to_string();

@@ -40,19 +40,21 @@ Examples:
 
 If there are several sources, or the destination ends with a slash, each source is
 moved into the destination under its own name. The new node must not exist; missing
-parents are created. A source with ephemeral nodes is refused. A source that ends with
-a slash needs a confirmation on a terminal, even with --yes. Moving a node that anyone
-can read or write below a parent that denies that needs --allow-public.
+parents are created. zk refuses a source that has ephemeral nodes. If a source ends with
+a slash, you must confirm on a terminal, even with --yes. To move a node that anyone can
+read or write below a parent that denies that access, pass --allow-public.
 
-A move is a plan that creates the copies, and then deletes the originals. Within a
-cell it is one transaction, if that fits into 512 KiB. If another client writes to the
-source meanwhile, its write is kept, and the move is rolled back. Between different
-addresses or credentials, the copy and the delete are two changes, each with its own
-id. If the delete fails, the copy stays.
+A move creates the copies, and then deletes the originals. Within a cell, it is one
+transaction if it fits into 512 KiB. If another client writes to the source meanwhile,
+that write is kept, and the move is rolled back. If a move is interrupted, undo it before
+you repeat it.
 
-Undo an interrupted move before you repeat it. The copy of a move in two changes cannot
-be undone: undo its delete, if there is one, compare the trees with zk diff, and only
-then delete the copies, and any parents that the move has created, with zk rm -r.
+Between different addresses or credentials, a move is two changes with separate ids: the
+copy and the delete. If the delete fails, the copy stays. Only the delete can be undone,
+so to revert the whole move:
+  1. Undo the delete, if there is one.
+  2. Compare the two trees with zk diff.
+  3. Delete the copies, and any parents that the move has created, with zk rm -r.
 
 Data, ACLs, sequence counters, and the versions that Kafka and ClickHouse use as
 counters are kept. Other versions restart at 0, unless --versions is given. The nodes

@@ -17,7 +17,7 @@ create or delete the node. A turn ends when its node is deleted.
 
 The queue's parent node records whose turn it is, so a node that is added later
 waits even if its name sorts first. Vitess clients go by name order alone.
-zk refuses a parent that has other data, or contenders of zk lock.
+zk refuses a parent whose data is anything else, or that zk lock is using.
 
 Exit codes: 0 it is the node's turn; 5 its turn did not come within --timeout.
 

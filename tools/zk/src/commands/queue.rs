@@ -75,8 +75,8 @@ Examples:
 
 An item has at most 1,000,000 bytes. Up to 1,000 arguments are stored in one
 transaction: all of them or none. Lines are stored as they arrive. After an error or
-a signal, zk reports the last line that is confirmed; after a signal or an unknown
-outcome, up to 500 more may be stored.
+a signal, zk reports the last line that the servers have confirmed. After a signal or an
+unknown outcome, up to 500 more lines may have been stored.
 
 Exit codes: 0 all items are stored; 5 there was no room within --timeout; 1 another
 error.")]
@@ -90,8 +90,7 @@ pub(crate) struct PutArgs {
     /// Make each line of standard input an item, without its newline. Empty lines are skipped
     #[arg(long, conflicts_with = "items")]
     lines: bool,
-    /// From 0 to 999; the lowest is taken first [default: 100; with --curator none, which is
-    /// taken before 0]
+    /// From 0 to 999; the lowest is taken first [default: 100; with --curator, no priority, which is taken before 0]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(..=999))]
     priority: Option<u16>,
     /// Hide the items from workers until this time has passed
@@ -140,15 +139,16 @@ pub(crate) struct LsArgs {
 Example:
   zk queue requeue --all /zk/nyc/jobs/resize
 
-Each item goes to the end of its priority, with a new name and no attempts. zk prints
-the nodes that it has requeued. To discard an item instead, delete its node with zk rm.")]
+Each item gets a new name and a fresh count of attempts, and goes behind the other items
+of its priority. zk prints the nodes that it has requeued. To discard an item instead,
+delete its node with zk rm.")]
 #[command(group = clap::ArgGroup::new("selection").args(["items", "all"]).required(true))]
 #[command(override_usage = "zk queue requeue [OPTIONS] <PATH> <ITEM...|--all>")]
 pub(crate) struct RequeueArgs {
     /// The queue, without wildcards
     #[arg(value_name = "PATH")]
     path: String,
-    /// The nodes as `zk queue ls` prints them, or the names as `zk queue work` does
+    /// The items: their nodes from `zk queue ls`, or their names from `zk queue work`
     #[arg(value_name = "ITEM")]
     items: Vec<String>,
     /// Requeue all items that are set aside
@@ -188,21 +188,21 @@ that always fails keeps one worker busy. `zk queue requeue` retries the items
 that are set aside.
 
 If the claim is lost, zk terminates the command as `zk lock` does, and continues.
-That item is delivered again, as it is if zk is killed. So the command can run
-more than once for an item, even after it has succeeded.
+The item is then delivered again, and so is the item of a zk that is killed. So the
+command can run more than once for an item, even after it has succeeded.
 
 As under `zk lock`, the claim is held until all processes of the command have exited,
 and signals are forwarded.
 
 For a graceful stop, send TERM to zk alone (with systemd, set KillMode=mixed). The
 command then gets TERM, and has --kill-after to exit. After HUP, INT or TERM, zk waits
-for the job, gives the item back, and exits. So even a graceful stop repeats the item,
+for the job, releases the item, and exits. So even a graceful stop repeats the item,
 because the exit code 0 from a trap does not show that the work is done.
 The attempt does not count if the exit code is 0 or 75.
 
 Exit codes:
   0    --until-empty or --count was reached
-  3    the same, and an item was set aside after its command had failed
+  3    like 0, but an item was set aside because its command had failed
   1    an error that waiting cannot fix
   126  the command cannot be run
   127  the command was not found
@@ -219,7 +219,7 @@ pub(crate) struct WorkArgs {
     /// Set an item aside after this many attempts by any worker, including attempts that a signal or a crash ended [default: no limit]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max_attempts: Option<u32>,
-    /// How long after a failure no worker retries the item; at least 10ms. This worker waits meanwhile
+    /// How long a failed item waits before any worker retries it; at least 10ms. This worker waits, too
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_retry_pause)]
     retry_after: Duration,
     #[command(flatten)]

@@ -38,11 +38,11 @@ const MAX_CONCURRENT_READS: usize = 64;
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "\
 A quota limits the number of nodes in a subtree, and the size of their data. Quotas
-cannot be nested. Servers reject writes only in ZooKeeper 3.7 and later, and only
-with enforceQuota=true; \"set\" warns if they do not. A single transaction can exceed a limit. In-memory cells
-count usage, but do not enforce limits.
+cannot be nested. Servers enforce a quota only in ZooKeeper 3.7 and later, and only
+with enforceQuota=true. zk quota set warns if they do not. Even then, a single transaction
+can exceed a limit. In-memory cells count usage, but do not enforce limits.
 
-A plan shows a quota as the node zookeeper_limits below its path.
+In a plan, the quota of PATH appears as the node PATH/zookeeper_limits.
 
 Examples:
   zk quota set --nodes 10000 --warn-bytes 50M /zk/nyc/app
@@ -327,7 +327,8 @@ impl QuotaChange<'_> {
             edits.extend(node.map(Edit::Delete));
         }
         if edits.is_empty() {
-            let why = "it has no quota of its own; zk quota get lists those above and below it";
+            let why =
+                "it has no quota of its own; zk quota get lists the quotas above and below it";
             return Err(Error::from(ErrorKind::NoNode).with_detail(why));
         }
         // The directories that become empty go, too.

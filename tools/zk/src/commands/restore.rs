@@ -36,39 +36,38 @@ Examples:
   zk restore all.zst --data-dir data      write a snapshot for new servers
   zk restore /var/lib/zookeeper /zk/nyc/app --deleted
 
---deleted finds the deletion of PATH or below it in a server's logs, and creates its nodes
-as they were before it began. If there are several, or the logs have a gap, it lists them.
-With --at, each node is restored as it was just before its first deletion after that time.
-Existing nodes stay as they are, unless they were created again without data and with the
-same ACL. It can miss that the files come from a clone of the ensemble. The exit code is 3
-if it leaves out writes made during the deletion or, with --at, later deletions.
+If the backup contains one subtree, it is restored at PATH. If it contains several, they
+are restored under PATH with their full paths. Nodes in these subtrees that are not in
+the backup are deleted. A partial backup needs --partial, and deletes nothing.
 
-If the backup contains one subtree, it is restored at PATH. If it contains several,
-they are restored under PATH with their full paths. Nodes in these subtrees that are
-not in the backup are deleted. A partial backup needs --partial, and deletes nothing.
-With --no-acl, new nodes get the ACL of --acl. A backup without ACLs needs
-that option.
+zk verifies the whole file first, and its plan shows where and when the backup was made.
+If the command is interrupted, run it again.
 
-A restore into running servers leaves out mirrors' copies below PATH with their .mirror
-nodes, whether they are in the backup or in the target, because only a mirror can write them.
+A restored node never grants more permissions than the original. With --no-acl, which a
+backup without ACLs needs, new nodes get the ACL of --acl instead. To write below protected
+nodes, zk may need credentials of any user (--auth), or else --open-temporarily.
+You need --allow-public to let anyone read or write a node that is protected now, or to
+restore a public node below a protected parent anywhere but at its saved path.
 
-The plan shows where and when the backup was made. If the saved paths now have another
-chroot or root, PATH is required. A missing root is created only on an empty ensemble.
+With --deleted, zk searches a server's logs for a deletion at or below PATH, and restores
+the nodes as they were before that deletion began. If it finds several deletions, or the
+logs have a gap, it lists the deletions so that you can choose one. With --at, it restores
+each node as it was just before its first deletion after that time. An existing node is
+left alone, unless it was created again without data and with the same ACL. zk exits with
+3 if it leaves out writes that were made during the deletion or, with --at, later deletions.
 
-Letting anyone read or write a node that is protected now needs --allow-public. So does a
-public node that is restored below a protected parent, unless that is its saved path.
+With --data-dir, zk contacts no server, and does not need --yes. New servers that start
+from DIR also keep versions, zxids and times. PATH is then a path on the new servers, and
+defaults to the path on the original servers, including any chroot. Parents that the
+backup lacks get the ACL of --acl. With --no-acl, all nodes get that ACL, or are public if
+you pass no --acl. If the backup is partial, zk exits with 3.
 
-A restored node never grants more permissions than the original. To write below
-protected nodes, zk may need to authenticate as any user (--auth), or else
---open-temporarily.
-
-With --data-dir, no server is contacted and --yes is not needed. New servers that
-start from DIR keep versions, zxids and times, too. PATH is then a path on these
-servers; the default is the path on the saved servers, with any chroot. Parents that
-the backup lacks get the ACL of --acl. With --no-acl, all nodes get it, or else are
-open to all clients. If the backup is partial, the exit code is 3.
-
-The whole file is verified first. If the command is interrupted, run it again.")]
+Rare cases:
+  - If the cell's chroot or root has changed since the backup, you must pass PATH.
+  - A missing root is created only on an empty ensemble.
+  - Only a mirror can write its copy. So a restore into running servers skips the copies
+    below PATH and their .mirror nodes, whether they are in the backup or in the target.
+  - --deleted may not notice that the files come from a clone of the ensemble.")]
 pub(crate) struct RestoreArgs {
     #[command(flatten)]
     flags: SyncFlags,

@@ -27,13 +27,13 @@ below it (/zk/nyc/vt), even through a wildcard. In that case nothing is deleted.
 --force-top overrides this. With --server, the nodes directly below / are protected
 in the same way, and / itself is never deleted.
 
-For several cells, more than 100 nodes, or nodes that zk undo cannot restore, rm shows
-a plan and asks; scripts pass --yes. It stops if another client has changed these
-nodes since; with -f, a node that is already gone is no such change. For a busy node or
-subtree, or unreadable leaves, add --no-undo.
+zk shows a plan and asks if you delete in several cells, more than 100 nodes, or nodes
+that zk undo cannot restore. A script must then pass --yes. zk stops if another client
+has changed a node since the plan was made, but -f ignores nodes that are already gone.
+To delete nodes that change constantly, or leaves that you cannot read, add --no-undo.
 
 With -r, a path that ends with a slash needs a confirmation on a terminal, even with
---yes, because an empty variable leaves such a path.
+--yes, because an empty variable may have cut it short, as in /zk/nyc/app/$EMPTY.
 
 Examples:
   zk rm -rn /zk/nyc/app/jobs        list what would be deleted

@@ -15,8 +15,8 @@ use crate::input::endpoint::Endpoint;
 /// The arguments of `zk set`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-For several cells, zk shows a plan and asks. Cells that * matches are left out if
-they lack the node, unless -c is given.
+For several cells, zk shows a plan and asks. If a cell matches * but lacks the node,
+it is skipped, unless you pass -c.
 
 Examples:
   zk set /zk/nyc/app/mode active
@@ -49,12 +49,13 @@ pub(crate) struct SetArgs {
 The other fields, their order and the layout stay as they are. For several cells, zk
 shows a plan and asks.
 
-The data is JSON, or lines of the form KEY=VALUE. FIELD is a name such as db.pool,
-hosts.0 or config.retention.ms, where a dot may also be a part of a key. A JSON Pointer
-such as /config/retention.ms shows exactly where each key ends.
+The data must be JSON, or lines of the form KEY=VALUE. FIELD is a dotted name such as
+db.pool or hosts.0. A dot may also be a part of a key, as in config.retention.ms. To say
+exactly where each key ends, use a JSON Pointer such as /config/retention.ms.
 
 With =, a field keeps its type, and a new field is a string unless the value is JSON.
-With :=, the value is JSON of any type. The index - appends to an array.
+With :=, the value is JSON of any type. To append to an array, use the index -, as in
+zk patch PATH hosts.-=db3
 
 Examples:
   zk patch /zk/nyc/app/config db.pool=20 --remove legacy

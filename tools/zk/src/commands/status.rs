@@ -27,14 +27,14 @@ Verdicts, and their exit codes:
   failing   1  the cell works, but not correctly: for example, its servers have different trees
   down      1  no server serves, and most refuse connections or report no quorum
 
-Members are found through /zookeeper/config. Each gets one session and one transaction, which
-changes no node. Without mntr or --admin-port, a stalled disk and different trees can go
-unnoticed. A healthy verdict then names those checks as unchecked, and the last lines say why.
+zk finds the members in /zookeeper/config. It opens a session on each member, and commits one
+transaction there, which changes no node. Without mntr or --admin-port, it can miss a stalled disk
+or different trees. A healthy verdict then lists these checks as unchecked, with the reason below.
 
-With --member-of, only the one server at the address is checked. The exit code is 0 if it
-commits a transaction, is in its own configuration, and lists most of the expected members
-there. Otherwise it is 1. Prefer hosts to ids, which other ensembles may have, too. With a single
-expected member, any standalone server passes.
+With --member-of, zk checks only the server at the address. It exits with 0 if that server commits
+a transaction, and its configuration lists both the server itself and most of the expected members.
+Otherwise it exits with 1. Prefer hosts to ids, because another ensemble may have the same ids.
+If you expect only one member, any standalone server passes.
 
 Examples:
   zk status --problems        the cells that are not healthy

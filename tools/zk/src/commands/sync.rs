@@ -22,32 +22,34 @@ Examples:
   zk sync --follow /zk/global/a '/zk/*/a' --target-auth digest:mirror.secret
                                                 keep a copy in each other cell
 
-A sync from a directory deletes nothing unless --prune is given.
-Its file zknode.acls can state ACLs, in lines such as `secrets ENTRIES`.
-The files in zknode.cells/CELL replace the common ones in that cell. A subdirectory of
-such a tree is refused. So is a TARGET that ends with a slash, except for a root.
-A SOURCE node that ends with a slash needs a confirmation on a terminal, even with --yes.
+zk copies data, ACLs, sequence counters, and the versions that Kafka and ClickHouse use
+as counters. At the end, it deletes the nodes that exist only in the target. It leaves
+ephemeral nodes alone. If the command is interrupted, run it again.
 
-The source is read as it was at one zxid, without stopping its writers. If it is too
-busy for that, or its servers are older than 3.6, nothing is changed.
+The source is read as of one zxid, without stopping its writers. Nothing is changed if
+the source is too busy for that, or if its servers are older than 3.6. Nothing is changed
+either if a subtree cannot be read or copied. With --partial, zk then copies the rest,
+deletes nothing, and exits with 3.
 
-Copies data, ACLs, sequence counters, and the versions that Kafka and ClickHouse use
-as counters. Ephemeral nodes are left alone. Nodes
-that exist only in the target are deleted at the end. If a subtree cannot be read or
-copied, nothing is changed; --partial copies the rest, deletes nothing, and exits
-with 3. With --no-acl, new nodes get the ACL of --acl.
+A copy never grants more permissions than its source. With --no-acl, new nodes get the
+ACL of --acl instead. To write below protected nodes, zk may need credentials of any user
+(--auth), or else --open-temporarily. To let anyone read or write a protected node, or a
+new node below a protected parent, add --allow-public.
 
-A copy never grants more permissions than its source. To write below protected
-nodes, zk may need to authenticate as any user (--auth), or else --open-temporarily.
-To let anyone read or write a protected node, or a new node below one, add --allow-public.
+A sync from a directory deletes nothing unless you pass --prune. The file zknode.acls in
+that directory sets ACLs, in lines such as `secrets ENTRIES`. The files in
+zknode.cells/CELL override the common files in that cell. If a directory has zknode.cells,
+zk refuses to sync only one of its subdirectories.
 
-If the command is interrupted, run it again.
+A trailing slash may come from an empty variable. So zk refuses a TARGET that ends with
+a slash, unless it is a root. If a SOURCE node ends with a slash, you must confirm on a
+terminal, even with --yes.
 
-With --follow, there is no plan. TARGET must be new or a mirror's copy, and only the
-name of its cell can have wildcards. Data and read permissions are copied. Further
-processes are standbys. On the target, a mirror uses only the credentials and
-the certificate in its options, and not the cell's. If all mirrors are refused, the
-exit code is 1. See etc/docs/global-data.md.")]
+With --follow, zk runs a mirror, which copies data and read permissions without a plan.
+TARGET must be new, or an existing copy of a mirror, and can have wildcards only in the
+name of its cell. If you start more processes, they are standbys. On the target, a mirror
+uses only the credentials and the certificate in its options, and not the cell's. If all
+mirrors are refused, zk exits with 1. See etc/docs/global-data.md.")]
 #[command(mut_arg("acl", |arg| arg.conflicts_with("follow")))]
 pub(crate) struct SyncArgs {
     #[command(flatten)]

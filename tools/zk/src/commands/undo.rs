@@ -42,26 +42,32 @@ const REPEAT_NOTE: &str = "a rollback has run before; this also reverts any late
 /// The arguments of `zk undo`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Each write prints the id of its change; a create or set of one node does so only on a
-terminal. An undo is a change, too, and can be undone, unless it reverts a move. The copy
-of a move in two changes cannot be undone either; see zk mv --help.
+Without CHANGE, zk undo reverts your latest change; run it again for the one before.
+To choose a change, pass the id that it has printed, or take the id from --list.
+A create or set of one node prints its id only on a terminal.
 
-A node that is as before the change is skipped. A node that is as the change left it is
-reverted, even if another client has made the same write or delete. Any other node stays,
-and the exit code is then 3. Deleted nodes get their data, ACLs and sequence counters back.
-After an incomplete undo, the next one skips the nodes that are already reverted.
---yes does not confirm an undo that could restore consumed nodes: a repeat after a
-complete rollback, or the undo of a move whose copies are partly gone. The latter exits
-with 3. The exception is a change with unconfirmed writes, which may have arrived since.
+Undo reverts each node that is still as the change left it, even if another client has
+made the same write or delete. Deleted nodes get their data, ACLs and sequence counters
+back. If another client has changed a node since, undo leaves that node alone, and exits
+with 3. If an undo is incomplete, run it again: it skips the nodes that are already
+reverted. You can also undo an undo.
 
-The journal has the old data of these nodes, which only you can read. It keeps 1,000
-changes, 512 MiB or 30 days, and 8 GiB of the last day, in
-~/.local/state/zkcells/journal. Set ZK_JOURNAL to another directory, or to `off`.
-Deletes have additional room, so that other writes do not evict them. Expired changes
-are removed by the next write.
+Old data is kept in a journal that only you can read, in ~/.local/state/zkcells/journal.
+Set ZK_JOURNAL to another directory, or to `off`. The journal keeps up to 1,000 changes
+and 512 MiB for 30 days, but the changes of the last day may take up to 8 GiB. Deletes
+have additional room, so that other writes do not evict them. The next write removes
+expired changes.
+
+Rare cases:
+  - The undo of a move cannot be undone. If a move is two changes, its copy cannot be
+    undone either; see zk mv --help.
+  - Two undos could restore consumed nodes, such as queue items, so you must confirm them
+    on a terminal, without --yes: undoing a change again after a complete rollback, and
+    undoing a move after some of the moved nodes were deleted, which then exits with 3.
+    --yes is enough if the change has unconfirmed writes, which may have arrived since.
 
 Examples:
-  zk undo             the last change that is still in place, after confirmation
+  zk undo             revert the latest change, after a confirmation
   zk undo --list
   zk undo 17-3fa9c1 --yes
   zk undo 17-3fa9c1 --show /zk/nyc/app/config > old.json")]
@@ -72,27 +78,27 @@ pub(crate) struct UndoArgs {
     /// Print the data that this node had before the change, unmasked, or its old ACL if only that changed
     #[arg(long, value_name = "PATH", conflicts_with_all = ["list", "dry_run"])]
     show: Option<String>,
-    /// Leave out cells that are down; a later undo can do the rest
+    /// Skip cells that are down; repeat the undo when they have recovered
     #[arg(long)]
     partial: bool,
-    /// Accept a tree or address that differs from the original one, as after a restore
+    /// Undo the change even if a cell has a different address or tree now, for example after a restore
     #[arg(long, requires = "change")]
     other_tree: bool,
-    /// Keep this undo out of the journal, as on a full disk; it cannot be undone then
+    /// Do not record this undo in the journal, for example if the disk is full; it then cannot be undone
     #[arg(long, conflicts_with = "list")]
     no_undo: bool,
     #[command(flatten)]
     confirm: ConfirmArgs,
-    /// The id of the change; --yes needs it [default: the last one that is still in place]
+    /// The id of the change; --yes needs it [default: the latest change that is not undone]
     change: Option<ChangeId>,
 }
 
 /// The arguments of `zk apply`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-A plan does not start if a cell is down, has another address or leads to another tree,
-or if a node that it has read has changed. It keeps --no-undo, its waves and its check
-command, so apply only a file that you trust.
+zk refuses the plan if a cell is down, if a cell has a different address or tree now, or
+if a node that was read for the plan has changed. The file includes the options --no-undo,
+--waves and --check. Apply only files that you trust, because zk runs their check command.
 
 Examples:
   zk patch '/zk/*/app/config' pool=20 --save pool.plan
@@ -101,10 +107,10 @@ Examples:
 pub(crate) struct ApplyArgs {
     #[command(flatten)]
     confirm: ConfirmArgs,
-    /// Keep the data of a saved plan out of the journal; it cannot be undone then
+    /// Do not record the data of this change in the journal; it then cannot be undone
     #[arg(long)]
     no_undo: bool,
-    /// Accept a tree or address that differs from the planned one, such as a clone
+    /// Apply the plan even if a cell has a different address or tree, for example to a clone
     #[arg(long)]
     other_tree: bool,
     #[command(flatten)]
@@ -342,7 +348,7 @@ async fn check_distinct_sides(conn: &dyn Conn, moved: &Plan, undo: &Plan) -> Res
     for node in read_entries(conn, originals).await {
         match node {
             Ok(node) if copies.contains(&(node.stat.czxid, node.stat.ctime)) => {
-                let why = "both sides of the move now lead to the same node, so the undo would delete its only copy; \
+                let why = "both sides of the move now point to the same node, so the undo would delete its only copy; \
                            use the configuration of the move";
                 return Err(refusal(why).at(&node.path));
             }

@@ -29,7 +29,7 @@ pub(crate) struct WaitArgs {
     /// Wait until the node does not exist
     #[arg(long, group = "state")]
     gone: bool,
-    /// Wait until the node's data is exactly VALUE; - is all of standard input, including a last newline
+    /// Wait until the node's data is exactly VALUE; - is all of standard input, including a trailing newline
     #[arg(long, group = "state", value_name = "VALUE")]
     value: Option<String>,
     /// Wait until the node is next created, written or deleted, and print the change

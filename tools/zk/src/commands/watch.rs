@@ -43,8 +43,8 @@ Each line shows an event and a path:
   exists    the node existed at the start
   created, updated, deleted
   live      all nodes at and below this path have been printed; changes follow
-  partial   like live, but some nodes may not be read; they are named on stderr.
-            Servers report neither new ACLs nor changes of unreadable nodes
+  partial   like live, but zk lacks permission to read some nodes, and names them on
+            stderr. Servers send no events for new ACLs or for unreadable nodes
   down      the cell is unreachable, so its nodes may have changed. After 2 s, the
             reason is printed on stderr
   reset     forget the nodes at and below this path; the existing nodes follow
@@ -52,11 +52,12 @@ With --json, each line is an object that includes the node's data.
 
 With a COMMAND, zk prints no events. It runs the command once all reachable cells have
 been read, and again after changes. $ZK_CHANGE and $ZK_PATH describe the last change.
-That path is escaped as zk prints it, so a name such as * stays text.
-Standard input receives all lines since the previous run. After any error but an
-outage, such as an unreadable node or rejected credentials, zk fails instead of
-running the command on an incomplete list. If the command fails, zk prints its exit
-status, and runs it again only after the next change.
+The path is escaped, so you can pass it to zk even if a name contains a wildcard.
+The command's standard input receives all event lines since its previous run.
+
+If the command fails, zk prints its exit status, and runs it again after the next change.
+zk keeps watching through an outage. After any other error, such as an unreadable node or
+rejected credentials, it exits, so that the command never runs on an incomplete list.
 
 Examples:
   zk watch '/zk/*/vt/tablets/*'

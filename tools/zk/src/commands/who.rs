@@ -43,11 +43,11 @@ Unreadable subtrees are reported on stderr, and the exit code is 3.
 
 Holders come first, then waiters in queue order. Columns: state, host, process,
 creation time (by the server's clock), fencing token, library, node, and the
-client's info if any has one. If the host is unknown, that column shows the node's
-data or session.
+client's info, if any client has published some. If the host is unknown, its
+column shows the node's data or session instead.
 
-A semaphore's limit is \"at most\" the stored one while clients may have a lower one;
-see --permits in zk lock --help.
+A semaphore's limit is shown as \"at most\" the stored limit if clients may use a lower
+one of their own; see --permits in zk lock --help.
 
 For a barrier, the first line shows its state, and its members follow. For a work
 queue, it shows the number of items, and up to 1,000 claims follow. The claims of a

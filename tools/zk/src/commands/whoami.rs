@@ -14,8 +14,8 @@ use crate::term::output::table_with_header;
 Columns: cell, scheme, user. With --server there is no column for the cell.
 
 The servers report these identities, so this is how an ACL must spell them; a digest
-entry also needs the hash of the password. An anonymous client has only `ip`. Kerberos
-principals have the scheme `sasl`. Needs ZooKeeper 3.7 or later.
+entry also needs the hash of the password. An unauthenticated client has only `ip`.
+Kerberos principals have the scheme `sasl`. Needs ZooKeeper 3.7 or later.
 
 Examples:
   zk whoami

@@ -48,16 +48,19 @@ const PROTECTED_COMMENT: &str = "zkcells: protected node";
 Example:
   zk zip /zk/nyc/vt vt.zip
 
-Saves the data of each PATH, and of all persistent nodes below it. An empty, open PATH has
-no file of its own if a node below it has one. No archive is written if all PATHs,
-matches and cells are empty and have no persistent children. ACLs, sequence counters and
-null data are not saved; zk backup keeps them. Protected nodes get file mode 600, and a
-comment that zk unzip checks.
+Saves the data of each PATH, and of all persistent nodes below it. ACLs, sequence counters
+and null data are not saved, so use zk backup to keep them. Protected nodes get file
+mode 600, and a comment that zk unzip checks.
 
-An existing file is replaced only by a complete archive. If you may not read a subtree,
-the exit code is 3; if FILE already exists, the rest is written to FILE.partial. So is the
-archive of a cell that has lost all nodes of FILE, or has a lower zxid; move FILE away
-to accept that.")]
+Only a complete archive replaces an existing FILE. If you may not read a subtree, zk exits
+with 3, and writes the rest to FILE.partial if FILE already exists. zk also writes to
+FILE.partial if a cell seems to be wiped, because it has lost all the nodes in FILE, or has
+a lower zxid than FILE records. If you expect that, move FILE away.
+
+Rare cases:
+  - An empty, public PATH gets no file of its own if a node below it has one.
+  - No archive is written if all PATHs, matches and cells are empty, and have no
+    persistent children.")]
 pub(crate) struct ZipArgs {
     #[command(flatten)]
     _recursive: AlwaysRecursive,

@@ -364,7 +364,7 @@ impl Directory {
                 Some(ACL_FILE | CELLS_DIRECTORY) => {
                     return Err(unusable(
                         &child.path(),
-                        "this name is only allowed at the top; move it there",
+                        "this name is only allowed in the root directory; move it there",
                     ));
                 }
                 Some(DATA_FILE) => {

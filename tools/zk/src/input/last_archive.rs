@@ -101,7 +101,7 @@ impl NewArchive<'_> {
         {
             context.count_difference();
             print_message(format!(
-                "{}: {loss}, as after a wipe; restore the existing file, or move it away if it is no longer needed",
+                "{}: {loss}, perhaps after a wipe; restore the existing file, or move it away if it is no longer needed",
                 display_name(path)
             ));
         }

@@ -27,7 +27,7 @@ use crate::term::names;
 /// The options that exclude subtrees or properties from a comparison.
 #[derive(Debug, clap::Args)]
 pub(crate) struct FilterArgs {
-    /// Skip this subtree on both sides; no wildcards. The path is relative to the subtree that is read, or to each of them: nyc/app/locks in a backup of /zk. If it matches nothing, sync and restore refuse their plan
+    /// Skip this subtree on both sides. The path has no wildcards, and is relative to the root of each subtree that is read: in a backup of /zk, write nyc/app/locks. If it matches nothing, sync and restore fail
     #[arg(long, value_name = "SUBPATH")]
     pub(crate) exclude: Vec<String>,
     /// Ignore ACLs, which is faster

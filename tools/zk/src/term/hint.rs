@@ -36,7 +36,7 @@ pub(super) fn hint(err: &Error) -> Option<&'static str> {
         InvalidAcl if mentions("has no ACLs") => "see --no-acl",
         NoAuth if mentions("exclude this node") => "see --exclude",
         NoAuth if err.path().ends_with(MIRROR_SUFFIX) && mentions("leave out ACLs") => {
-            "if it belongs to a mirror, --exclude both this node and the copy beside it"
+            "if it belongs to a mirror, --exclude both this node and the copy next to it"
         }
         NoAuth if matches!(err.op(), "backup" | "sync") && mentions("leave out ACLs") => {
             "see --auth or --exclude"

@@ -26,9 +26,10 @@ use crate::term::output::print_message;
 /// The arguments of `zk cells add`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-An ensemble is added as it is: /zk/NAME/x is its node /x. If it has a node /zk/NAME, it
-stores full paths, as in Vitess; an empty ensemble needs --root /zk/NAME or --root /.
-A missing root is created if it is /zk/NAME, or if the ensemble is empty.
+By default, /zk/NAME/x is the node /x on the servers. If the servers already have a node
+/zk/NAME, zk assumes that they store full paths, as in Vitess, and uses that node as the
+root. For an empty ensemble, you must choose: pass --root /zk/NAME or --root /. zk creates
+a missing root if it is /zk/NAME, or if the ensemble is empty.
 
 The entry goes into the file of --config or $ZK_CLIENT_CONFIG, or else into
 ~/.config/zookeeper/zk_client.json. It includes the options for TLS and
@@ -37,7 +38,7 @@ authentication, as file names.
 Examples:
   zk cells add prod zk1:2181,zk2:2181
   zk cells add kafka zk1:2281/kafka --tls-ca ca.pem --auth jaas:jaas.conf")]
-#[command(mut_arg("acl", |arg| arg.help("The ACL of the root and its parents, if they are created [default: open, or the ACL of a protected parent]")))]
+#[command(mut_arg("acl", |arg| arg.help("The ACL of the root and its parents, if they are created [default: world:anyone:cdrwa, or the ACL of a protected parent]")))]
 pub(super) struct AddArgs {
     /// The name of the cell, as in /zk/NAME
     name: String,
@@ -176,7 +177,7 @@ async fn find_root(
     let cells = if_exists(conn.children(Cells::PREFIX).await)?;
     if let Some(other) = cells.as_ref().and_then(|cells| cells.names.first()) {
         let why = format!(
-            "its servers have cells with other names, such as {other}; use that name, or --root {top} for a new cell beside them"
+            "its servers have cells with other names, such as {other}; use that name, or --root {top} to add a new cell"
         );
         return Err(Error::new("", name.as_str(), ErrorKind::NoCellRoot).with_detail(why));
     }

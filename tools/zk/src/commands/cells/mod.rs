@@ -55,13 +55,16 @@ impl Probe {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Columns: name, state, `sync` latency, session, session timeout, server version,
-address. If a cell has a problem, the reason follows. If it is healthy, the checks
-that could not be made follow.
+address. Then follows the cell's problem or, if the cell is healthy, a list of the checks
+that could not be made.
 
-The state is the verdict of zk status: healthy, degraded or failing. It is
-connected if the members cannot all be queried, as behind a gateway; slow if they
-reply too late; unreachable if no server opens a session; no-root if the servers
-lack the root of the cell; and unknown after any other error.
+States:
+  healthy, degraded, failing  the verdict of zk status
+  connected                   not all members can be queried, for example behind a gateway
+  slow                        the members reply too late
+  unreachable                 no server opens a session
+  no-root                     the servers lack the root of the cell
+  unknown                     any other error
 
 All cells are checked concurrently. To wait for servers that are still starting,
 use --timeout 60s.

@@ -226,7 +226,7 @@ pub(super) async fn run(context: &mut Context, args: &DiffArgs) -> Result<(), St
     }
     context.out.flush()?;
     if fleet.has_children && !is_recursive {
-        print_message("children are not compared; add -r for those");
+        print_message("children are not compared; add -r to compare them");
     }
     if paths > 1 && !is_compared {
         print_message("nothing to compare: no node exists in two cells");

@@ -46,23 +46,25 @@ Examples:
   + PATH    only in B
   ~ PATH    different data or ACL, or a lower counter in B
 
-With one pattern, zk shows the fields of JSON and KEY=VALUE nodes that differ between
-cells. If most cells agree on a field, the others are outliers, marked with !. The exit
-code is then 3 for missing nodes and for each difference in data, unless --ignore names
-its field. With *, a node that is missing in the global cell is not drift.
-The field (acl) shows a node that all clients may read or write in only some cells. Other
-differences of ACLs and counters are not compared, and -r leaves out ephemeral nodes.
+When it compares two trees, zk exits with 0 if they are equal, and with 3 if they differ
+or a subtree cannot be read. It compares data, ACLs and counters, but not ephemeral nodes,
+zxids or times. Counters are sequence counters, and the versions that Kafka and ClickHouse
+use as counters. To compare all versions, pass --versions.
 
-Counters are sequence counters, and the versions that Kafka and ClickHouse use as
-counters. --versions compares all versions. Ephemeral nodes, zxids and times are not
-compared. The exit code is 0 if the trees are equal, and 3 if they differ or a
-subtree cannot be read.")]
-#[command(mut_arg("recursive", |arg| arg.hide(false).help("With one pattern, also compare the descendants")))]
+If the only argument is a path with wildcards, zk compares that node across cells, and
+shows the JSON and KEY=VALUE fields that differ. A ! marks a cell that disagrees with the
+majority. zk exits with 3 if a node is missing or has different data, unless --ignore
+names the fields that differ. In this mode:
+  - With * for the cell, a node that is missing in the global cell is not a difference.
+  - The field (acl) appears if a node is public in only some cells, so that anyone may
+    read or write it there. ACLs and counters are not compared otherwise.
+  - -r skips ephemeral nodes.")]
+#[command(mut_arg("recursive", |arg| arg.hide(false).help("When comparing across cells, also compare the descendants")))]
 pub(crate) struct DiffArgs {
     /// Print only one line per node
     #[arg(short = 'q', long)]
     brief: bool,
-    /// With one pattern, leave out these fields and those inside them, such as site,db.host
+    /// When comparing across cells, ignore these fields and their nested fields, such as site,db.host
     #[arg(long, value_name = "FIELD", value_delimiter = ',', conflicts_with = "target")]
     ignore: Vec<FieldName>,
     #[command(flatten)]

@@ -30,7 +30,7 @@ impl Base {
     pub(super) fn read(file: &Path) -> Result<Base, Error> {
         let unusable = |why: String| {
             let why = format!(
-                "{why}; it has the data that your edit has started from, so put it beside your file, or \
+                "{why}; it has the data that your edit has started from, so put it next to your file, or \
                  make the edit again without --from"
             );
             Error::new("", file.to_string_lossy(), ErrorKind::BadArguments).with_detail(why)

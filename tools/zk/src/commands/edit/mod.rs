@@ -45,22 +45,28 @@ const MAX_NAME_CHARS: usize = 100;
 #[command(
     args_override_self = true,
     after_help = "\
-zk runs $VISUAL, $EDITOR or vi. Unchanged data is not written. gzip, zlib and
-zstd data is decompressed for editing, and compressed again. If the text had no
-trailing newline, any that the editor adds is removed.
+zk opens the data in $VISUAL, $EDITOR or vi, and writes it back if you have changed it.
+gzip, zlib and zstd data is decompressed for editing, and compressed again. If the text
+had no trailing newline, zk removes the newline that the editor adds.
 
-If another client changes the opened node in the meantime, nothing is written, or with
---partial, only the other matches. zk shows that change, keeps your edits in a file, and
-shows how to resume, which overwrites that change.
+If another client changes the node while you edit, zk writes nothing. It shows you that
+change, keeps your edits in a file, and prints the options with which to resume.
+Resuming overwrites the other client's change.
 
-With wildcards, zk opens the first match. The JSON fields or KEY=VALUE lines that you
-change are then changed in all matches, whatever values they have there. Other data must
-be equal in all of them. The fields that you have not changed keep their values, also
-when you resume. A change of those is no conflict if you have changed only values. To
-resume, leave the file where it is, because a second one has the data you started from.
+With wildcards, zk opens the first match. It then applies the JSON fields or KEY=VALUE
+lines that you have changed to all matches, whatever values they have there. All other
+fields keep their values, even when you resume. If the data has no fields, it must be
+the same in all matches.
 
-A repeat finishes an interrupted edit: with --yes or a rollout, if you leave a match
-unchanged, zk opens the next one that differs. --check runs even without a change.
+Rare cases with wildcards:
+  - If another client changes a different field of the opened node, both changes are
+    kept, provided that you have changed only values, and not comments or formatting.
+  - With --partial, a conflict on the opened node does not stop the other matches.
+  - To resume, zk also needs the file zk-base-… next to your edits, because it has the
+    data that you started from. Keep both files together.
+  - To finish an interrupted edit, repeat it with --yes or as a rollout. If you leave
+    a match unchanged, zk opens the next match that has different data. --check runs
+    even if nothing has changed.
 
 Examples:
   zk edit /zk/nyc/app/config
@@ -478,7 +484,7 @@ impl Drop for Draft {
         if Base::file_of(&self.file).is_some() {
             print_message(
                 "edit: JSON fields and KEY=VALUE lines that you have not changed then keep their values, so do not \
-                 copy those into the file; to revert what is already written, use zk undo",
+                 copy them into the file; to revert what is already written, use zk undo",
             );
         }
     }

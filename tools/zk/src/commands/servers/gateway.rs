@@ -30,7 +30,7 @@ const MAX_PER_ADDRESS_HELP: &str = "The maximum number of connections from one I
     maxClientCnxns; 0 is no limit [default: 20000]";
 
 const INSECURE_HELP: &str = "Listen on non-loopback addresses without TLS or a login, and serve cells \
-    that have a client certificate without --client-ca, or whose root trusts this machine's address";
+    that have a client certificate without --client-ca, or whose root has an ip ACL for this machine";
 
 /// How often the configuration file is checked for changes.
 const RELOAD_PERIOD: Duration = Duration::from_secs(2);
@@ -38,11 +38,14 @@ const RELOAD_PERIOD: Duration = Duration::from_secs(2);
 /// The arguments of `zk gateway`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The read port shows all cells to any ZooKeeper client: /zk/nyc/…, /zk/sjc/… Its clients share a
-cache and two sessions per cell, and cannot write. A cell port shows one cell as /, and behaves like
-its servers: use it for writes and locks. Give the cell a gateway_port in the configuration, or add
---port CELL=PORT. Each of its clients needs a connection to the cell, so raise maxClientCnxns.
-With --server, there is no read port, and the default port is a cell port.
+The read port shows all cells to any ZooKeeper client, as /zk/nyc/…, /zk/sjc/… and so on. Its
+clients cannot write, and they share a cache and two sessions per cell.
+
+A cell port shows one cell as /, and behaves like the cell's servers, so use it for writes and
+locks. To open one, give the cell a gateway_port in the configuration, or add --port CELL=PORT.
+Each of its clients needs its own connection to the cell, so raise maxClientCnxns. A connect string
+may mix a cell's servers and its cell ports if both show the same node as /. With --server, there is
+no read port, and the default port is a cell port.
 
 Run any number of gateways, and list several in the connect string. If one is killed or updated,
 its clients resume their sessions at another. On SIGTERM, the gateway disconnects each client when

@@ -95,8 +95,8 @@ pub(crate) struct TestServerArgs {
     /// Let clients create TTL nodes, like extendedTypesEnabled
     #[arg(long)]
     ttl_nodes: bool,
-    /// Look years old: high zxids and server ids, and other applications' nodes. With an odd SEED, the
-    /// sequence counters and versions of the initial nodes are about to overflow
+    /// Imitate an ensemble that has run for years, with high zxids and server ids, and the nodes of other
+    /// applications. With an odd SEED, the sequence counters and versions of the initial nodes are about to overflow
     #[arg(long, value_name = "SEED")]
     age: Option<u64>,
     /// Use local sessions, like localSessionsEnabled; needs at least 2 members

@@ -18,9 +18,10 @@ use crate::sys::command::open_in_browser;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 The web UI shows the health of all cells, their nodes as they change, and who holds which lock.
-It is read-only without --write. It sees what an anonymous client may see, until you authenticate
-in the browser. For a shared, read-only deployment with metrics, use \"zk gateway --http\".
-If a cell has a client certificate, users get its permissions, so a login is required.
+It is read-only without --write. It shows only what an unauthenticated client may see, until you
+authenticate in the browser. For a shared, read-only deployment with metrics, use
+\"zk gateway --http\". If a cell has a client certificate, every user gets the permissions of that
+certificate, so the web UI requires a login.
 
 Examples:
   zk ui                          all configured cells

@@ -41,9 +41,11 @@ Clients that connect to a cell directly, and HTTP clients, are not seen.
   STALLED  requests without a reply, on connections whose oldest has waited for 1 s
   MEAN     latency inside the gateway and the cell; MAX is the longest
 
-The last column has the client's path, or the path's client: the one with most of its
-requests, or else a recent one. Paths below a node that an anonymous client cannot list
-count for that node. An https URL uses the --tls options. With --json, each report is one line.
+The last column shows the path that a client requests most, or the client that requests a path most.
+If no path or client has a majority, it shows a recent one. If unauthenticated clients cannot list
+a node, the traffic below it is attributed to that node.
+
+An https URL uses the --tls options. With --json, each report is one line.
 
 Examples:
   zk top nyc

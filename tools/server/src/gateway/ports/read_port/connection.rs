@@ -68,7 +68,7 @@ pub(crate) async fn serve(
     };
     let Some(password) = password else {
         if !is_gateway_session(request.session_id) {
-            let reason = "its session is from a cell port or a server; do not mix read ports with those in a connect string";
+            let reason = "its session is from a cell port or a server; do not mix them with read ports in a connect string";
             core.refuse(peer.address, reason);
         }
         socket.put(&ConnectResponse::expired(&request).encode());
