@@ -18,15 +18,15 @@
 //! | | trace | `request`, with its `path` on the server, `result` and `took_ms` |
 //! | `zkcells::cells` | warn | `configuration`, with a `warning` about it |
 //! | `zkcells::conn::meta` | info, warn | `configuration reloaded`; `reload failed`, once for each reason |
-//! | `zkcells::mirror` | warn | a change to the [state](mirror::State) `Waiting` or `Stopped`, with the reason; `node skipped` and `node keeps its old ACL`, with the `path` and the `reason`; `reverted the writes of another client` and `closed` or `removed nodes that have lost readers`, with some `paths`; `the mirror has no credentials` and `ephemeral nodes are left out`, once |
+//! | `zkcells::mirror` | warn | a change to the [state](mirror::State) `Waiting` or `Stopped`, with the reason; `node skipped` and `node keeps its old ACL`, with the `path` and the `reason`; `reverted the writes of another client` and `revoked access to` or `removed nodes that have lost readers`, with some `paths`; `the mirror has no credentials` and `ephemeral nodes are left out`, once |
 //! | | info | every other change of state |
 //! | `zkcells::recipes` | warn | `lock names differ`, with the lock's `path` and a `warning`: see [`recipes::Lock::with_layout`]; `PID node lost` and `PID node given up`, with the `reason`; `member data overwritten`; `last good value or default kept`, with the `reason`; `a queue item has failed`, with its `path`, the `error` and a `warning` that says what becomes of it; `a queue item is not delivered`; `the claim of a queue item is lost`; `a queue item may be delivered again` |
 //! | `zkcells::view` | warn | `a node does not decode`, once for each write, with the `reason` |
 //! | `zkcells` | warn | `reports dropped`, when the subscriber is too slow; `waiting for a thread` and `view given up`, with the `reason` |
 //!
-//! Their fields are `cell`, `session` (in hexadecimal), `op`, and details of the event:
-//! `generation`, `timeout_ms`, `outage_ms`, `server`, `reason`, `outcome`, `paths`. The events of a mirror have
-//! `copy`, the path of its copy, instead.
+//! The fields of these events are `cell`, `session` (in hexadecimal), `op`, and details of the event: `generation`,
+//! `timeout_ms`, `outage_ms`, `server`, `reason`, `outcome`, `paths`. The events of a mirror have `copy`, the path of
+//! its copy, instead.
 //!
 //! A subscriber may block: events of connections reach it on a separate thread. A recorder must not block: its
 //! counters run on the thread of all sessions. The crate `zookeeper-client`, which this crate uses, logs
@@ -37,7 +37,7 @@
 //!
 //! Each call to a cell has a span `call` below the caller's current span, and each [`Wait`](recipes::Wait) of a recipe
 //! has a span `wait` around its calls. They have the target `zkcells::call` and the level `DEBUG`, and end with their
-//! future. Replies from a cache, and the requests of views and guards in the background, have none.
+//! future. Replies from a cache, and the requests of views and guards in the background, have no span.
 //!
 //! | field | value |
 //! |---|---|
@@ -50,8 +50,8 @@
 //!
 //! # Metrics
 //!
-//! **The exporter must use `metrics` 0.25**, as `metrics-exporter-prometheus` 0.19 does. Each version has a recorder of
-//! its own, so another one gets no series.
+//! **The exporter must use `metrics` 0.25**, as `metrics-exporter-prometheus` 0.19 does. Each version of `metrics` has
+//! its own global recorder, so an exporter for another version receives nothing.
 //!
 //! | metric | labels | meaning |
 //! |---|---|---|
@@ -66,8 +66,8 @@
 //! | `zkcells_mirror_as_of_timestamp_seconds` | `copy` | gauge: when the last completed round of a [`mirror`] started, in Unix time; subtract it from the current time to get the age of the copy |
 //! | `zkcells_mirror_skipped_nodes` | `copy` | gauge: the subtrees that a mirror cannot copy; 0 on a standby |
 //!
-//! Install the recorder before the first connection is made, because handles are created once. A
-//! `read_many` counts as the requests that it needs.
+//! Install the recorder before the first connection is made, because handles are created once. For a `read_many`, each
+//! request that it sends is counted.
 
 #[cfg(doc)]
 use crate::{ConnCache, SessionOptions, mirror, recipes};

@@ -101,7 +101,7 @@ pub(super) async fn apply(
         changed.reverse();
         let copy = trees.paths.copy.clone();
         let paths = some_of(&changed);
-        let action = if acls.is_anonymous() { "removed" } else { "closed" };
+        let action = if acls.is_anonymous() { "removed" } else { "revoked access to" };
         reports::send(Level::WARN, move || {
             warn!(target: "zkcells::mirror", %copy, paths, "{action} nodes that have lost readers at the source");
         });

@@ -217,7 +217,7 @@ impl<'a> Rounds<'a> {
         let (Changes { zxid, mut nodes }, snapshot) = self.read_snapshot().await?;
         // A path that is still dirty has not been read. Only the top node shows whether the source was replaced.
         if self.tracker.dirty_paths().contains(trees.top()) {
-            let why = "the source's top node changed whenever it was read";
+            let why = "the root of the source changed whenever it was read";
             return Err(trees.error(ErrorKind::Contended, why));
         }
         self.stop_if_wrong_source(&nodes).await?;

@@ -241,7 +241,7 @@ impl TreePin {
         }
         Err(Error::new("sync", path, ErrorKind::WrongEnsemble).with_detail(
             "the session has ended, and no node shows that the new one is on the same tree; \
-             check where the address leads, and try again",
+             check where the address points, and try again",
         ))
     }
 }

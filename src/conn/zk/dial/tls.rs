@@ -176,7 +176,7 @@ fn system_verifier(
 fn explain_with_system_roots(why: &CertificateError) -> String {
     let problem = match why {
         CertificateError::NotValidForNameContext { presented, .. } if presented.is_empty() => {
-            "has no alternative names, and its CN counts only with an explicit CA"
+            "has no alternative names, and its CN is accepted only with an explicit CA"
         }
         // Either the handshake is forged, or a trusted CA only has the same name as the issuer.
         CertificateError::BadSignature => "has a signature that cannot be verified",
