@@ -87,7 +87,9 @@ impl CellsBuilder {
         self
     }
 
-    /// Adds a cell, or sets the address of a cell in the file, which keeps its other settings but not its read server.
+    /// Adds a cell, or overrides the address of a cell in the file.
+    ///
+    /// An overridden cell keeps its other settings, but loses its read server.
     ///
     /// All keys and addresses of the configuration file are allowed, such as `nyc-global` and `memory:`.
     pub fn cell(mut self, name: impl Into<String>, addrs: impl Into<String>) -> Self {
@@ -103,16 +105,17 @@ impl CellsBuilder {
 
     /// Sets the address of the cell `global`. Its other settings in the file still apply.
     ///
-    /// If only the keys of other sites, such as `sjc-global`, have `tls`, `auth`, `acl` or `root`, and the local cell has
-    /// no such key, [`build`](Self::build) fails rather than drop those settings.
+    /// [`build`](Self::build) fails if the local cell has no `<cell>-global` key, while the key of another site, such
+    /// as `sjc-global`, has `tls`, `auth`, `acl` or `root`. The connection would otherwise silently lack those
+    /// settings.
     pub fn global_addrs(mut self, addrs: impl Into<String>) -> Self {
         self.global_addrs = Some(addrs.into());
         self
     }
 
-    /// Sets the options of all cells. What `options` sets overrides the file, except that its credentials are added.
+    /// Sets the options of all cells. They override the file, except for credentials, which are added to the file's.
     ///
-    /// A label is refused, because each cell has its name.
+    /// `options` must not have a label, because each cell is labelled with its name.
     ///
     /// ```
     /// let options = zkcells::SessionOptions::default().with_read_only_allowed();
@@ -135,8 +138,8 @@ impl CellsBuilder {
     ///
     /// # Errors
     ///
-    /// `Config` if the configuration is missing or invalid. The message has one line, with the key,
-    /// what was expected, and the file, unless keys from several sources may conflict.
+    /// `Config` if the configuration is missing or invalid. The message is one line that names the key and what was
+    /// expected. It also names the file, unless the error may be a conflict between keys from several sources.
     ///
     /// A secret that cannot be read is not an error here: it [fails only its cell](crate::cells#unreadable-secrets).
     pub fn build(self) -> Result<Cells> {

@@ -54,8 +54,14 @@ impl Auth {
     /// # Errors
     ///
     /// `Config` if the file cannot be read, other users may write it, or it has no secret of that scheme. The file may
-    /// end with one newline. A `digest` or `sasl` secret must have no other, no control character, no space around the
-    /// user or the password, and no quote or `digest:` before them, because each would make another identity.
+    /// end with one newline.
+    ///
+    /// A `digest` or `sasl` secret is also rejected if it has any of these mistakes, because the server would see a
+    /// different identity:
+    ///
+    /// - another newline, or a control character;
+    /// - a space around the user or the password;
+    /// - a leading quote or `digest:`.
     pub fn from_file(scheme: &str, file: impl AsRef<Path>) -> Result<Auth> {
         let file = file.as_ref();
         Auth::read(scheme, file).map_err(|why| {

@@ -47,7 +47,7 @@
 //! * `max_request` is the `jute.maxbuffer` of the servers, if it is not the default. Nodes above
 //!   1 MiB need both settings.
 //! * `global` is the cell that spans all sites. Instead of this key, each site can have a key `<cell>-global`, for
-//!   example for its observers. All of them need the same root, and none can be part of a path.
+//!   example for its observers. All these keys need the same `root`. Paths always say `global`, never `<cell>-global`.
 //! * `<cell>:_zkocc` is the read server of a cell: a `zk gateway`. Only
 //!   [`MetaConn::from_read_servers`](crate::MetaConn::from_read_servers) uses it. A cell that has only a read server is
 //!   not a known cell, and cannot be used. The cell's `auth` and `tls` apply to its read server, too.
@@ -55,21 +55,28 @@
 //!   connections that are made from the same [`Cells`] share it.
 //! * `local` is not a key, because each process has its own local cell.
 //!
-//! File names are relative to the directory of the configuration file. Secrets are read with the configuration.
-//! A secret's file may end with one newline; see [`Auth::from_file`](crate::Auth::from_file). Secrets are printed as
-//! `***`. Files are UTF-8, or UTF-16 with a byte order mark. Sizes are numbers of bytes, or strings such as `"4M"`.
-//! Unknown or duplicate keys, comments, wrong types and files above 1 MiB are errors.
+//! File names are relative to the directory of the configuration file. Secrets are read with the configuration. A
+//! secret's file may end with one newline; see [`Auth::from_file`](crate::Auth::from_file). Secrets are printed as
+//! `***`. Files are UTF-8, or UTF-16 with a BOM. Sizes are numbers of bytes, or strings such as `"4M"`. Unknown or
+//! duplicate keys, comments, wrong types and files above 1 MiB are errors.
 //!
 //! # Unreadable secrets
 //!
-//! A process may lack the secret of a cell that it never uses. So if a `file` or `env` of `auth`, an `env` of `tls`,
-//! or a `properties` file cannot be read, only that cell is unusable. The same applies to an empty secret, and to a
-//! `file` of `auth` that other users may write. A secret with the wrong format is an error of the whole configuration.
+//! A process may lack the secret of a cell that it never uses. So an unreadable secret makes only its own cell
+//! unusable. That applies to:
 //!
-//! The cell stays [known](Cells::known), but is never dialled. Its calls fail with `Config`, and wildcards list it as
-//! failed, until a reload can read the secret. A reload that would make a usable cell unusable in this way is refused.
-//! So is a reload that gives it a certificate, a key or a password file that cannot be opened, unless that is
-//! true of its current files, too.
+//! * a `file` or `env` of `auth`, an `env` of `tls`, or a `properties` file that cannot be read;
+//! * an empty secret;
+//! * a `file` of `auth` that other users may write.
+//!
+//! A secret with the wrong format, however, makes the whole configuration invalid.
+//!
+//! The unusable cell stays [known](Cells::known), but is never dialled. Its calls fail with `Config`, and wildcards
+//! list it as failed, until a reload can read the secret.
+//!
+//! A reload is refused if it would make a usable cell unusable in this way. It is also refused if it gives a usable
+//! cell a certificate, key or password file that cannot be opened, unless one of the cell's current files cannot be
+//! opened either.
 
 mod address;
 mod builder;
@@ -151,10 +158,11 @@ impl Cells {
     /// * `ZK_CLIENT_CONFIG`: the configuration file. By default, `/etc/zookeeper/zk_client.json` is read, and
     ///   then the user's own `~/.config/zookeeper/zk_client.json`, whose keys override it.
     /// * `ZK_CLIENT_CONFIG_JSON`: the configuration itself, in place of all files. Its file names must be absolute. It
-    ///   is an error if `ZK_CLIENT_CONFIG` is not empty either.
+    ///   is an error if both this variable and `ZK_CLIENT_CONFIG` have a value.
     /// * `XDG_CONFIG_HOME` and `HOME`, or `APPDATA` on Windows: where the user's own file is.
-    /// * `ZK_CLIENT_LOCAL_CELL`: the local cell. The default is the longest configured cell with which the host name
-    ///   starts, in whole words and numbers: `us-east-db1` is in `us-east` and `lwc01` in `lwc`, but `frank` is not in `fr`.
+    /// * `ZK_CLIENT_LOCAL_CELL`: the local cell. The default is the longest cell name that is a prefix of the host
+    ///   name, where only whole words and numbers match: `us-east-db1` is in `us-east` and `lwc01` in `lwc`, but
+    ///   `frank` is not in `fr`.
     /// * `ZK_GLOBAL_ADDRS`: the address of the cell `global`; see [`CellsBuilder::global_addrs`].
     /// * The other variables `ZK_CLIENT_*` that [a parent process](Self::subprocess) sets.
     ///

@@ -10,7 +10,7 @@ use crate::model::{Error, ErrorKind, Result, Secret, StorePassword, Tls};
 impl Tls {
     /// Reads the settings `zookeeper.ssl.*` from the properties file of a Java client or of Kafka.
     ///
-    /// As in Java, the file is Latin-1, unless it has a byte order mark.
+    /// As in Java, the file is Latin-1, unless it has a BOM.
     ///
     /// If the file has `zookeeper.client.secure`, it must be `true`. Other settings are ignored, and so is
     /// `zookeeper.ssl.quorum.*`. As in Java, relative file names start at the working directory. Host names are

@@ -12,9 +12,9 @@ const SERVER_VARIABLE: &str = "ZK_SERVER";
 ///
 /// [`env`](Self::env) alone is enough, for `zk` and for a program that calls [`Cells::from_env`]. The child must also
 /// inherit the environment of this process. The variables are `ZK_CLIENT_` and one of `CONFIG`, `CONFIG_JSON`,
-/// `LOCAL_CELL`, `GLOBAL_ADDRS`, `SESSION_TIMEOUT`, `MAX_REQUEST`, `ALLOW_READ_ONLY`, `FOLLOW_MEMBERS`, `LOCAL_SESSIONS` and `TUNNEL`.
-/// Of the first two, the one that does not apply is emptied. An inherited `ZK_SERVER` is emptied, too,
-/// because `zk` would use it instead of the cells.
+/// `LOCAL_CELL`, `GLOBAL_ADDRS`, `SESSION_TIMEOUT`, `MAX_REQUEST`, `ALLOW_READ_ONLY`, `FOLLOW_MEMBERS`,
+/// `LOCAL_SESSIONS` and `TUNNEL`. Only one of `CONFIG` and `CONFIG_JSON` applies, so the other is set to an empty
+/// string. An inherited `ZK_SERVER` is emptied, too, because `zk` would use it instead of the cells.
 ///
 /// ```
 /// use zkcells::Cells;

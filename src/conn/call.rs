@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use super::Pending;
 use crate::model::{IntoDeadline, Moment, Result};
 
-/// An operation that is queued when it is first polled, and returns a `Result<T>`. `F` is its future from then on.
+/// An operation that is queued when it is first polled, and returns a `Result<T>`. `F` is the type of its future reply.
 ///
 /// To have several requests in flight, poll their calls together, with `join!` or a stream's `buffered`:
 ///

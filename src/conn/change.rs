@@ -57,9 +57,10 @@ impl ChangeOptions {
 
     /// Applies the change exactly once, even after a lost reply or a session expiry.
     ///
-    /// The write then also creates a child of the node, the *receipt*, which shows whether it was applied. The
-    /// receipt is deleted in the background, so other clients see it for a moment. If the process exits without
-    /// [closing](Conn::close) its connection, it can stay: every 256th change deletes the receipts that are a day old.
+    /// The write then also creates a child of the node, the *receipt*, which shows whether it was applied. The receipt
+    /// is deleted in the background, so other clients see it for a moment. If the process exits without
+    /// [closing](Conn::close) its connection, the receipt can stay behind, so every 256th change deletes the receipts
+    /// that are a day old.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -79,9 +80,12 @@ impl ChangeOptions {
     /// The mode must be `Persistent`. Do not use this on an existing container, which servers delete after its last
     /// child. Writers need the permissions `CREATE` and `DELETE` on the node.
     ///
-    /// The outcome can still be unknown if no server is reachable for a minute, or by the
-    /// [deadline](crate::Call::within), or if the node cannot have a receipt: it is ephemeral, or its ACL denies `CREATE`. A client
-    /// that deletes the node with its receipt during the call can make the change apply again.
+    /// # Limits
+    ///
+    /// - The outcome is still unknown if no server is reachable for a minute, or by the
+    ///   [deadline](crate::Call::within).
+    /// - It can also be unknown if the node cannot have a receipt, because it is ephemeral or its ACL denies `CREATE`.
+    /// - If another client deletes the node together with its receipt during the call, the change can be applied again.
     #[must_use]
     pub fn exactly_once(mut self) -> Self {
         self.is_exactly_once = true;

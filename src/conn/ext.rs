@@ -52,9 +52,9 @@ macro_rules! expect {
 pub trait ConnExt: Conn {
     /// Returns the data and the [`Stat`] of a node.
     ///
-    /// Concurrent gets are [merged](crate::ZkConn#merged-and-bulk-reads) into one request while recent nodes were
-    /// small. If they meet large nodes, a small one waits for the others in its reply, and the server needs more
-    /// heap: 52 MB instead of 3 MB for 256 gets of 200 kB.
+    /// Concurrent gets are [merged](crate::ZkConn#merged-and-bulk-reads) into one request as long as recent replies
+    /// were small. If a merged request includes large nodes, the small nodes have to wait for them, and the server
+    /// needs much more heap than for separate gets.
     ///
     /// # Errors
     ///
@@ -230,8 +230,8 @@ pub trait ConnExt: Conn {
     /// node. Data that has not changed is not written. The mode and the ACL in `options` are used to create
     /// the node; the ACL of an existing node stays. With [`ChangeOptions::exactly_once`], the receipt gets that ACL, too.
     ///
-    /// A result that writes nothing, an error included, is confirmed with a [`sync`](Self::sync) and a second read,
-    /// because the first one may have been stale. If the node then differs, `compute` is called again.
+    /// If `compute` fails or there is nothing to write, the call confirms that result with a [`sync`](Self::sync) and a
+    /// second read, because the first read may have been stale. If the node then differs, `compute` is called again.
     ///
     /// Tasks of one process compete like separate clients, even on one connection. If many of them change one node, let
     /// them hold a `tokio::sync::Mutex` around this call, or use clones of one [`TypedNode`](crate::recipes::TypedNode) or
@@ -259,9 +259,9 @@ pub trait ConnExt: Conn {
     ///
     /// - `Aborted` if `compute` fails, with its error as the [`source`](std::error::Error::source). An [`Error`] of this
     ///   crate is returned as it is. Nothing is written then.
-    /// - `Contended` if other tasks or clients change the node on every try, by default for 10 s. A distant client never
-    ///   succeeds while others write more often than once in its round trip; then let all writers take a
-    ///   [`Lock`](crate::recipes::Lock).
+    /// - `Contended` if other tasks or clients change the node on every try, by default for 10 s. A distant client
+    ///   never succeeds while others write more often than once per round trip of that client. In that case, let all
+    ///   writers take a [`Lock`](crate::recipes::Lock).
     /// - `OutcomeUnknown` after a lost reply: the change was applied once or not at all. To avoid this error, use
     ///   [`ChangeOptions::exactly_once`].
     /// - `BadArguments` for a sequential or ephemeral mode, and with `exactly_once` for any mode but `Persistent`.
@@ -329,12 +329,12 @@ pub trait ConnExt: Conn {
     /// order.
     ///
     /// The reads are not one snapshot: writes may happen between them. A [`ZkConn`](crate::ZkConn) sends them as
-    /// multi-reads, all within one deadline. Up to 32 reads are executed in their order. More are
-    /// [bulk reads](crate::promises#load-on-servers): they may be executed in any order, apart from neighbours with the
-    /// same path. Later calls can overtake them, and equal reads share one reply.
+    /// multi-reads, all within one deadline. A call with up to 32 reads executes them in order. A larger call is a
+    /// [bulk read](crate::promises#load-on-servers): its reads may be executed in any order, except for adjacent reads
+    /// of the same path. Later calls can overtake a bulk read, and its identical reads share one reply.
     ///
-    /// At the deadline, the reads that have their replies keep them. For much data on a slow link, repeat the others, or
-    /// set a [later deadline](Call::within).
+    /// At the deadline, only the reads without a reply fail. To read a lot of data over a slow link, repeat the failed
+    /// reads, or set a [later deadline](Call::within).
     ///
     /// # Errors
     ///

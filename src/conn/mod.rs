@@ -13,19 +13,22 @@
 //! - After a reconnect, calls wait until watches are restored and lost writes are checked.
 //! - A write waits in three cases: behind an idempotent write of its task, if it is a [release](#releases), or after
 //!   [throttling](#throttling). Its task's later calls then wait too, but other tasks can overtake it.
-//! - A request can be resent after later writes. *Repeatable* writes are idempotent
-//!   writes, `retry_change`, bulk writes and the writes of recipes. Any other write fails if it would be resent after a
-//!   release, or after a *related* write of its task: one to the same node, its parent or a child.
+//! - A request can be resent after later writes have been sent. *Repeatable* writes may be resent that way. They are
+//!   idempotent writes, `retry_change`, bulk writes and the writes of recipes. Any other write fails instead if it
+//!   would be resent after a release, or after a *related* write of its task, which is a write to the same node, its
+//!   parent or a child.
 //!
 //! # Releases
 //!
-//! A *release* deletes a guard's node, or another ephemeral node of the session. The writes under a lock must not arrive
-//! after it. So a release is sent after all earlier writes, and waits for the results of the repeatable ones.
+//! A *release* deletes a guard's node, or another ephemeral node of the session. A write that was made under a lock
+//! must not arrive after the lock's release. So a release is sent after all earlier writes, and first waits for the
+//! results of the repeatable writes among them.
 //!
-//! - It does not wait for retried attempts to join a lock, for later rounds of `retry_change`, or for other releases.
-//!   Among releases, only the deletion of an ephemeral node that has no guard may delay that of a guard.
-//! - While the release of a guard waits, its task's repeatable writes can overtake it, unless they name its node or an
-//!   ancestor. Await `release()` if that order matters.
+//! - A release does not wait for retried attempts to join a lock, for later rounds of `retry_change`, or for other
+//!   releases. The one exception is that a guard's release may wait for the deletion of an ephemeral node that has no
+//!   guard.
+//! - While the release of a guard waits, its task's repeatable writes can overtake it, unless their paths include the
+//!   guard's node or one of its ancestors. Await `release()` if that order matters.
 //!
 //! # Queued writes
 //!
@@ -60,8 +63,8 @@
 //!   at its deadline. Watches continue, and leases need a renewal in time.
 //! - For 30 s after throttling, a write waits for its task's earlier calls, and a release waits for the single calls of
 //!   all tasks.
-//! - After throttling, all writes count as [related](#order-of-calls), so a write that is not repeatable fails if it
-//!   would be resent after any later write of its task.
+//! - After throttling, all writes are treated as [related](#order-of-calls), so a write that is not repeatable fails if
+//!   it would be resent after any later write of its task.
 //! - A throttled read fails if resending it would show its task's later write.
 //!
 //! A throttled write fails if a later write has overtaken it, because the later write may have released a lock. A retry
@@ -254,7 +257,7 @@ pub trait Conn: Debug + Display + Send + Sync + 'static {
     /// can finish with `conn.close().await?`. The remaining calls then fail, and the session, with its ephemeral nodes,
     /// may be left to expire. The unsent part of a long `read_many` always fails.
     ///
-    /// Within that time, it first tries once to remove the [directories](crate::recipes#directories) that recipes have
+    /// Within those 2 s, it first tries once to remove the [directories](crate::recipes#directories) that recipes have
     /// created. That takes up to three round trips. A program that exits earlier, as after a short
     /// [timeout](crate::ScopedConn::with_timeout), leaves the session to expire.
     ///

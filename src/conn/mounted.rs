@@ -22,12 +22,13 @@ use crate::model::{Error, Hosts, IntoPath, Rebase, Reply, Request, Result, ZkPat
 /// # Ok(()) }
 /// ```
 ///
-/// It works like the chroot of a connect string. Paths in replies, errors, watch events and leases are the
-/// caller's. Paths inside node data, and in the explanation of an error, are not changed. No path leads
-/// out of the subtree. [`close`](Conn::close) closes the inner connection, also for its other users.
+/// It works like the chroot of a connect string. Paths in replies, errors, watch events and leases are the caller's.
+/// Paths inside node data, and in the explanation of an error, are not changed. No path can reach a node outside the
+/// subtree. [`close`](Conn::close) closes the inner connection, also for its other users.
 ///
-/// Recipes create their missing ancestors, but never the mounted node. So mount a record to put its lock, queue or PID
-/// node below it: a mistyped record is then not created, and a deleted one is not revived.
+/// Recipes create their missing ancestors, but never the mounted node. That is useful for a lock, queue or PID node
+/// that belongs to a record, such as a tablet. If you mount the record's node, the recipe cannot create a record whose
+/// path was mistyped, or bring back a deleted one.
 ///
 /// The mounted node must exist, or calls fail with [`NoCellRoot`](crate::ErrorKind::NoCellRoot). Create it with
 /// [`ensure_path`](crate::tree::ensure_path) on the inner connection. Below a mount of `/zk`

@@ -230,9 +230,9 @@ impl SessionOptions {
 
     /// Declares that no server has `localSessionsEnabled`. That is ZooKeeper's default, but clients cannot see it.
     ///
-    /// A lost write is then sent again if its nodes [prove](crate::ZkConn#lost-replies) that it was not applied, instead of
-    /// failing with `OutcomeUnknown`. That proof usually needs an earlier read or write since the last reconnect.
-    /// If the declaration is wrong, a frozen follower can apply such a write a second time.
+    /// A lost write is then resent, instead of failing with `OutcomeUnknown`, if the state of its nodes
+    /// [proves](crate::ZkConn#lost-replies) that it was not applied. That proof usually needs an earlier read or write
+    /// since the last reconnect. If the declaration is wrong, a frozen follower can apply such a write a second time.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -259,14 +259,15 @@ impl SessionOptions {
         self
     }
 
-    /// Requires a *tunnel*, so that no call works in a sandbox that forbids loopback connections.
+    /// Requires a *tunnel*: calls fail instead of connecting directly if a sandbox forbids loopback connections.
     ///
-    /// ZooKeeper 3.7.2, 3.8.2, 3.9 and later log the usual create in a `multi` in a form that older versions silently
-    /// skip. A tunnel is a loopback port of this process that sends the older form, whose
-    /// [reply](crate::MultiReply::Created) has no stat. It accepts no other process.
+    /// A tunnel protects transactions in ensembles with mixed versions. ZooKeeper 3.7.2, 3.8.2, 3.9 and later log the
+    /// usual create in a `multi` in a form that older versions silently skip. The tunnel is a loopback port of this
+    /// process that sends the older form instead, whose [reply](crate::MultiReply::Created) has no stat. It accepts no
+    /// connections from other processes.
     ///
-    /// Sessions use a tunnel by default. In such a sandbox they connect directly instead, and a `multi` that creates a
-    /// node fails with `Unsupported`. Has no effect in memory.
+    /// Sessions use a tunnel even without this option. But if a sandbox forbids it, they then connect directly, and
+    /// only a `multi` that creates a node fails, with `Unsupported`. Has no effect in memory.
     ///
     /// ```
     /// let options = zkcells::SessionOptions::default().with_tunnel();
@@ -281,8 +282,9 @@ impl SessionOptions {
     /// Connects directly instead of through a [tunnel](Self::with_tunnel), which saves three of a session's four file
     /// descriptors, and some time per request.
     ///
-    /// Confirmed transactions are then lost if a server before 3.7.2, or 3.8.0 or 3.8.1, follows a later one or replays
-    /// its log. TLS, Kerberos, null data and a cell with `"tunnel": true` still use a tunnel. Has no effect in memory.
+    /// Confirmed transactions are then lost if an older server (before 3.7.2, or 3.8.0 or 3.8.1) follows a newer
+    /// leader, or replays the log of a newer server. TLS, Kerberos, null data and a cell with `"tunnel": true` still
+    /// use a tunnel. Has no effect in memory.
     ///
     /// ```
     /// let options = zkcells::SessionOptions::default().without_tunnel();

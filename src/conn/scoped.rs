@@ -13,7 +13,7 @@ use crate::model::{
 };
 use crate::runtime::background::sleep;
 
-/// A connection that gives its settings to each request, and forwards the request.
+/// A connection that applies settings, such as a timeout, to each request that it forwards.
 ///
 /// Other users of the inner connection are not affected. A wrapper does no I/O, so make one wherever you need it.
 ///
@@ -100,8 +100,8 @@ impl<C: Conn> ScopedConn<C> {
     /// Declares that the calls are safe to repeat, so that they survive a lost reply, as at a server's restart.
     ///
     /// By default, a write that may have been applied fails with `OutcomeUnknown`. On this connection it is resent, in
-    /// its task's order. So it can be applied twice, and undo another client's write in between. A read is resent even
-    /// if it can then show a later write of its task.
+    /// its task's order. So it can be applied twice, and the second attempt can overwrite what another client wrote in
+    /// between. A read is resent even if it can then show a later write of its task.
     ///
     /// After a lost reply, a create succeeds if it finds a new node with its data, and a delete if it finds no node. So
     /// do not use this to decide which client was first. A second attempt can fail with `NodeExists`, `NoNode` or
@@ -116,8 +116,8 @@ impl<C: Conn> ScopedConn<C> {
     /// Writes that are not safe to repeat always fail with `BadArguments`: a sequential create, a write with
     /// `Version::Exact`, and a `multi` that creates or deletes. Send them on the inner connection.
     ///
-    /// Until a write has its result, its task's next write to that node waits, unless both only set data. So does the
-    /// task's next write without this declaration. Each wait takes one round trip.
+    /// Until an idempotent write has its result, two kinds of later writes of its task wait, for one round trip each: a
+    /// write to the same node, unless both writes only set data, and any write that is not declared idempotent.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

@@ -22,14 +22,14 @@ use crate::runtime::join::join_all;
 /// A connection to a subtree and to its copies on other ensembles, which [mirrors](crate::mirror) keep up to date.
 ///
 /// Every call goes to the source, which decides versions, names, watches and sessions. A write in the subtree returns
-/// when each copy has that state or a later one. Other paths pass through, even if they are another name for the
-/// subtree, as with `/zk/local`.
+/// once every copy has that write or a later state. Writes to other paths do not wait for the copies, even if the path
+/// is an alias of the subtree, such as one below `/zk/local`.
 ///
 /// **Reads of the subtree fail while the source is down**, because they never fall back to a copy. A site reads its copy
 /// by that copy's own path, such as `/zk/local/config` on a [`MetaConn`](crate::MetaConn). `examples/motd.rs` does that.
 ///
-/// It starts no mirror. Run `zk sync --follow`, or a [`Mirror`](crate::mirror::Mirror) with its own session and
-/// credentials, so that the application cannot write the copy.
+/// A `GlobalConn` does not start the mirrors. Run `zk sync --follow`, or a [`Mirror`](crate::mirror::Mirror) with its
+/// own session and credentials, so that the application cannot write the copy.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -52,27 +52,31 @@ use crate::runtime::join::join_all;
 /// # Errors
 ///
 /// A write fails with `NotReplicated` if a copy has not confirmed it by its deadline, or its mirror has skipped the
-/// node. The error names those copies. **The write stays**, and the mirrors catch up, so do not repeat it.
-/// It comes within 2 s if a copy has no mirror, or its servers refuse connections. A mirror that was killed counts
-/// as running until its session expires.
+/// node. The error names those copies. **The write stays**, and the mirrors catch up, so do not repeat it. If a copy
+/// has no mirror, or its servers refuse connections, the error comes within 2 s. A mirror that was killed appears to be
+/// running until its session expires.
 ///
-/// The bulk writes of [`tree`](crate::tree) finish their work at the source before they report it. Each of their
-/// batches waits for the copies.
+/// The bulk writes of [`tree`](crate::tree) finish their work at the source before they report `NotReplicated`. Each of
+/// their batches waits for the copies.
 ///
 /// # Limits
 ///
-/// - A call that writes nothing confirms nothing, such as a `retry_change` that finds its value.
+/// - A call that writes nothing does not wait for the copies. An example is a `retry_change` whose node already has the
+///   new value.
 /// - Run recipes and rollouts on the source's own connection, because they do not expect `NotReplicated`.
-/// - Creates and sets of ephemeral nodes do not wait, even if the mirrors copy them. Their deletes do.
-/// - A node that a mirror excludes counts as skipped, so write it on the source's own connection.
+/// - Creates and sets of ephemeral nodes do not wait, even if the mirrors copy them. Deletes of ephemeral nodes do
+///   wait.
+/// - A write to a node that a mirror excludes fails with `NotReplicated`, as for a skipped node, so write that node on
+///   the source's own connection.
 /// - `close` first waits for earlier writes and compared reads, at most until their deadlines.
 /// - While a write waits, any client of a copy's ensemble can read its path, or make it fail with `NotReplicated`.
 /// - Each copy's session needs `CREATE` on `<target>.mirror/wait`. The mirror copies that permission once from the
 ///   copy's parent, where it needs `ADMIN` to see `digest` users.
 /// - A write to a path with more than about 200 levels is copied, but fails with `NotReplicated`.
-/// - The source's session must be able to read the top node, by the same path within its cell as the mirrors.
-/// - A clone of the source's data directory looks like the source. After such a move, give the mirrors the new address
-///   first, or they confirm writes that they do not see.
+/// - The source's session must be able to read the root of the subtree, by the same path within its cell as the
+///   mirrors.
+/// - An ensemble that was cloned from the source's data directory looks like the source. If you move the source that
+///   way, give the mirrors the new address first, or they will confirm writes that they have not seen.
 ///
 /// Modelled on Vitess's `GlobalConn`.
 #[derive(Debug)]
@@ -125,9 +129,10 @@ impl GlobalConn {
     /// Nodes that the [options](crate::mirror::MirrorOptions) of a copy leave out are ignored.
     ///
     /// If a copy differs, its mirror is asked to copy the node again. The read fails with `Diverged` if the difference
-    /// stays, unless the node has changed meanwhile. It also fails if a copy cannot be read. Other reads, including
-    /// `read_many`, are not compared. A call that reads first, such as `retry_change` or `remove_all`, can therefore fail
-    /// before it writes.
+    /// remains, unless the node has changed meanwhile. It also fails if a copy cannot be read. A call that reads before
+    /// it writes, such as `retry_change` or `remove_all`, can fail at that read.
+    ///
+    /// Other reads, including `read_many`, are not compared.
     #[must_use]
     pub fn with_compared_reads(mut self) -> Self {
         self.compares_reads = true;

@@ -13,79 +13,98 @@
 //!
 //! # What a copy shows
 //!
-//! - **States, not each write.** A *round* reads the changed nodes as they were at one zxid. It is atomic on the copy if
-//!   it changes no ACL and fits into one `multi`. Other rounds mix older and newer nodes, as do resyncs and the rounds
-//!   of a source that is too busy to be read at one zxid. [`Status::is_consistent`] is then `false`.
-//!   A `multi` can also be split if one of its nodes is skipped.
-//!   No node goes back in time, unless the source does. A *resync* compares both trees and copies their differences:
-//!   after a start or an error, and when a skipped subtree can be copied again.
-//! - **Names and data.** Versions, sequence counters and quotas are not copied, and ephemeral nodes only
-//!   [on request](MirrorOptions). All copied nodes are persistent, and a recreated node is an update.
+//! - **States of the source, not each write.** A mirror works in *rounds*. Each round reads the changed nodes as they
+//!   were at one zxid, and normally writes them to the copy in one `multi`. No node goes back in time, unless the
+//!   source does.
+//! - **Names and data.** Versions, sequence counters and quotas are not copied, and ephemeral nodes are copied only [on
+//!   request](MirrorOptions). All copied nodes are persistent. A node that is deleted and created again appears as an
+//!   update.
 //! - **Data only under an ACL that it had at the source.** The source's readers get `READ`, and only the mirror's
-//!   identities may write. So a mirror stops with `NoAuth` if it has no credentials on the target, unless they are
-//!   [optional](MirrorOptions::with_credentials_optional).
+//!   identities may write. A mirror therefore needs credentials on the target, and stops with `NoAuth` without them,
+//!   unless you make them [optional](MirrorOptions::with_credentials_optional).
+//!
+//! After a start or an error, and when a skipped subtree can be copied again, the mirror does a *resync*: it compares
+//! both trees and copies their differences.
+//!
+//! The copy can mix older and newer nodes in these cases, which [`Status::is_consistent`] reports as `false`:
+//!
+//! - A resync is in progress.
+//! - A round changes an ACL, or does not fit into one `multi`.
+//! - The source is too busy to be read at one zxid.
+//!
+//! A `multi` on the source can also reach the copy only in part, if one of its nodes is skipped.
 //!
 //! # Skipped nodes
 //!
-//! A node is skipped with its subtree if the mirror may not read it, the target rejects it, or the source hides its
-//! readers' digest hashes from a mirror without `ADMIN`. An unreadable node counts as skipped even if it is ephemeral.
+//! The mirror skips a node, together with its subtree, in three cases:
 //!
-//! The older copy of a skipped node stays. If the mirror can no longer see all readers of that copy in the source's ACL,
-//! it revokes all read access to the copy and its descendants. A mirror without credentials deletes it instead, or
-//! empties it if it is the top node. **A private copy keeps its readers if the mirror finds it unreadable at a start or
-//! after a failure**, because that looks the same as a wrong password, which must not take the copies from every site.
+//! - The mirror may not read the node. An unreadable node is reported as skipped even if it is ephemeral.
+//! - The target rejects the node.
+//! - The source hides the digest hashes of the node's readers, because the mirror lacks `ADMIN`.
+//!
+//! The older copy of a skipped node stays. But if the mirror can no longer confirm that the source's ACL includes all
+//! readers of that copy, it revokes all read access to the copy and its descendants. A mirror without credentials
+//! deletes the node's copy instead, or empties it if it is the root of the subtree.
+//!
+//! **A private copy keeps its readers if the mirror finds the original unreadable at a start or after a failure.** At
+//! that point, a revoked permission looks the same as a wrong password, and a wrong password must not lock the readers
+//! of every site out of their copies.
 //!
 //! # Limits
 //!
 //! ## Changes that arrive late
 //!
-//! A periodic *comparison* of both trees finds the changes that trigger no event. The pause between comparisons is
-//! about 30 s, or 20 times as long as they read if that is longer. They read the data of a node only if its stat has
-//! changed, if it or a descendant is skipped, or after a start or a reconnect.
+//! Some changes trigger no watch event, so the mirror finds them by a periodic *comparison* of both trees. The pause
+//! between comparisons is about 30 s, or 20 times as long as the comparison's reads took, whichever is longer. A
+//! comparison reads the data of a node only if its stat has changed, if the node or a descendant is skipped, or after a
+//! start or a reconnect.
 //!
-//! - A new ACL has no event, so it waits for the node's next change or the next comparison.
+//! - A new ACL triggers no event, so it is copied with the node's next change or by the next comparison.
 //! - Since ZooKeeper 3.8.4 and 3.9.2, an unreadable node has no events, so it may go unnoticed until the next comparison.
 //! - During a resync, a node that has become readable can still list children that were deleted while it was private.
 //!
 //! ## Operations
 //!
 //! - There is no failover. Write and lock at the source.
-//! - A mirror is no backup, because it copies deletions. Only the source's top node is exempt: the mirror stops if that
-//!   node is deleted or replaced. A recursive delete removes that node last, so it can empty the copy first.
-//! - A mirror waits while a restored source is older than its copy, but only if it can read the whole source. Once the
-//!   source's zxid has passed the copy's, the mirror overwrites the copy.
-//! - A mirror refuses a source inside a copy, unless a chroot hides the copy's top node. If a source contains a whole
-//!   copy, the age does not cover that part.
-//! - After a copy's `state` is deleted, the first mirror to run records its own source and options. That can be a
-//!   previously refused mirror that has restarted.
+//! - A mirror is not a backup, because it copies deletions. Only the deletion of the source subtree's root is not
+//!   copied: the mirror stops if that node is deleted or replaced. A recursive delete removes the root last, so the
+//!   copy can already be empty by then.
+//! - If the source is restored from a backup and is then older than its copy, the mirror waits, but only if it can read
+//!   the whole source. Once the source's zxid has passed the copy's, the mirror overwrites the copy.
+//! - A mirror refuses a source that is inside another mirror's copy, unless a chroot hides the root of that copy. A
+//!   source may contain a whole copy, but [`Status::age`] then does not include the lag of that inner copy.
+//! - After you delete `<target>.mirror/state`, the first mirror to run records its own source and options there. That
+//!   can be a mirror that was refused before and has been restarted.
 //! - If several sites have the same target path, their metrics have the same `copy` label, so add a label for the site
 //!   to the scrape.
 //! - Transactions are as large as the connection allows. If the target has a lower `jute.maxbuffer`, set `max_request`.
 //!
 //! ## A wrong source address
 //!
-//! - A mirror stops if the source's address leads to another ensemble. It resumes by itself when the address is right
+//! - A mirror stops if the source's address points to another ensemble. It resumes by itself when the address is right
 //!   again, unless the readable nodes are then older than the copy.
-//! - Since ZooKeeper 3.8.4 and 3.9.2, a mirror can identify an unreadable top node only by its parent. If that parent
-//!   is `/` or unreadable, the mirror cannot tell that the address leads to another ensemble. It treats the private node
-//!   there as a revocation until the address is right again.
+//! - Since ZooKeeper 3.8.4 and 3.9.2, a mirror that may not read the root of the source subtree can identify it only by
+//!   its parent. If that parent is `/` or unreadable, the mirror cannot tell that the address points to another
+//!   ensemble. Until the address is right again, it behaves as if its read permission had been revoked.
 //!
 //! ## Security
 //!
 //! - Clients that may create or delete below the copy's parent are trusted, so protect that parent. They could put
 //!   their own nodes in place of a copy that is missing or empty.
-//! - Clients with `CREATE` on `wait` can add requests; that permission is copied once from the copy's parent. A request
-//!   never chooses what is written, but its round costs the source a `sync`, so a flood stalls the mirror.
-//! - A former mirror's new ACL can arrive after a takeover, if the lock was deleted by hand or the target's servers have
-//!   local sessions. Its version then makes it fail, unless the node's copy was deleted and created again meanwhile.
+//! - Clients with `CREATE` on `<target>.mirror/wait` can request a round, as a [`GlobalConn`](crate::GlobalConn) does.
+//!   That permission is copied once from the copy's parent. A request cannot choose what is written, but each round
+//!   costs the source a `sync`, so a flood of requests stalls the mirror.
+//! - After a standby has taken over, an ACL change from the former mirror can still arrive, if the lock was deleted by
+//!   hand or the target's servers have local sessions. The late change fails its version check, unless the node's copy
+//!   was deleted and created again meanwhile.
 //! - Every identity of a mirror's session on the target may write the copy. Do not share that session or its
 //!   credentials with an application, because the mirror reverts such writes.
-//! - A mirror without credentials on the target reverts and logs other clients' writes to the copy, unless their ACL
-//!   locks it out. To protect that copy later, delete it together with its `.mirror` sibling.
+//! - A mirror without credentials on the target reverts and logs other clients' writes to the copy, unless they set an
+//!   ACL that locks the mirror out. To protect that copy later, delete it together with its `.mirror` sibling.
 //!
 //! # A connection for the target
 //!
-//! `examples/mirror.rs` gives the mirror its own connection with `MetaConn::with_conn`. That replaces the cell's own
+//! `examples/mirror.rs` gives the mirror its own connection with `MetaConn::with_conn`. That replaces the cell's usual
 //! connection, which would also send the applications' `auth`. The cell's `root` still applies, but its other settings
 //! do not, so add `with_tls` to its `SessionOptions` if the cell needs it. If the mirror's host cannot read the
 //! applications' secret, leave `auth` out of its configuration file, or `with_conn` fails.
@@ -184,8 +203,9 @@ pub enum State {
     Waiting(Error),
     /// It has stopped for this reason, which needs an operator. The copy stays readable.
     ///
-    /// After `WrongEnsemble`, it checks again about every five seconds. It resumes when `<target>.mirror/state` is deleted,
-    /// or when the source's original top node returns and is not behind the copy. Any other reason is final.
+    /// After `WrongEnsemble`, it checks again about every five seconds. It resumes when `<target>.mirror/state` is
+    /// deleted, or when the original root of the source subtree is back and is not older than the copy. Any other
+    /// reason is final.
     Stopped(Error),
 }
 
@@ -205,9 +225,9 @@ impl fmt::Display for State {
 impl Mirror {
     /// Starts to copy the subtree `from` of `source` to `to` on `target`, on a background thread.
     ///
-    /// `to` must be missing, or be a copy that a mirror with the same credentials has created. Its missing ancestors get
-    /// the connection's default ACL. To copy [null data](crate::null), both connections must keep it; comparisons
-    /// take it for empty data. Neither connection may be a cache.
+    /// `to` must be missing, or be a copy that a mirror with the same credentials has created. Its missing ancestors
+    /// get the connection's default ACL. To copy [null data](crate::null), both connections must keep it; the periodic
+    /// comparisons treat it as empty data. Neither connection may be a cache.
     ///
     /// **Give `target` its own session and credentials.** Every identity of that session may write the copy, and the
     /// mirror later reverts such writes. Close `target` before the process exits, or a standby must wait until that
@@ -282,12 +302,12 @@ impl Mirror {
     ///
     /// The reason why it has stopped:
     ///
-    /// - `BadArguments` if the source is missing or ephemeral, the target is not a mirror's copy, they overlap, or the
-    ///   source is in a copy.
+    /// - `BadArguments` if the source is missing or ephemeral, the target is not a mirror's copy, source and target
+    ///   overlap, or the source is inside a copy.
     /// - `Config` if the copy was made with other [options](MirrorOptions), or from another path.
-    /// - `NoAuth` or `AuthFailed` if it may not read the source's top node or write the copy.
-    /// - `WrongEnsemble` if the source's top node was deleted or replaced, or a chroot has hidden an overlap. To accept
-    ///   a new source, delete `<target>.mirror/state`.
+    /// - `NoAuth` or `AuthFailed` if it may not read the root of the source subtree, or write the copy.
+    /// - `WrongEnsemble` if the root of the source subtree was deleted or replaced, or if source and target overlap
+    ///   behind a chroot. To accept a new source, delete `<target>.mirror/state`.
     ///
     /// # Cancel safety
     ///

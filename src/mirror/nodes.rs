@@ -185,7 +185,7 @@ impl Record {
     }
 }
 
-/// How old a copy is, as its own ensemble tells any client.
+/// The age and health of a copy, which any client can read from the copy's ensemble.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -214,7 +214,7 @@ pub struct Status {
     pub age: Option<Duration>,
     /// Whether the copy, apart from skipped nodes, is a state that the source really had.
     pub is_consistent: bool,
-    /// The number of nodes that are not copied, without their descendants. The mirror's log names them.
+    /// The number of skipped nodes, not counting their descendants. The mirror's log names them.
     pub skipped: usize,
     /// Whether a mirror holds the lock. A mirror that was killed holds it until its session expires.
     pub has_mirror: bool,

@@ -33,11 +33,12 @@ pub struct MirrorOptions {
 impl MirrorOptions {
     /// Also copies ephemeral nodes, as persistent ones.
     ///
-    /// They are deleted after their originals, and stay while the site is cut off, like the last known endpoints in
-    /// Consul and Envoy. So a copy can show a former member or leader, and must never become a source.
+    /// A copied node is deleted after its original. While the site is cut off from the source, it stays, like the last
+    /// known endpoints in Consul and Envoy. A copy can therefore show a former member or leader, and must never become
+    /// a source.
     ///
-    /// If the source's top node is a container, as in Curator's registries, give it a persistent child. Otherwise
-    /// ZooKeeper deletes it after its last child, which stops the mirror.
+    /// If the root of the source subtree is a container, as in Curator's registries, give it a persistent child.
+    /// Otherwise ZooKeeper deletes it after its last child, which stops the mirror.
     #[must_use]
     pub fn with_ephemerals(mut self) -> Self {
         self.selection.ephemerals = true;

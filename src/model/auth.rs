@@ -73,10 +73,13 @@ impl fmt::Display for Secret {
 
 /// Credentials for a session: an authentication scheme of ZooKeeper and its secret.
 ///
-/// A member that rejects the credentials counts as down, and retries back off to 3 s. Calls fail with `AuthFailed` when
-/// all members reject them. For a client's first session, they already fail when a majority rejects them and no member
-/// accepts them. A single address may be a load balancer, so once the credentials have worked there, calls fail only
-/// after four rejections in a row.
+/// A member that rejects the credentials is treated as down, and retries back off to 3 s. Calls fail with `AuthFailed`
+/// when all members reject the credentials. Two cases differ:
+///
+/// - For a client's first session, calls already fail when a majority has rejected the credentials and no member has
+///   accepted them.
+/// - A single address may be a load balancer. So once the credentials have worked there, calls fail only after four
+///   rejections in a row.
 ///
 /// Sessions and watches survive reconnects to servers with `sessionRequireClientSASLAuth`.
 ///
@@ -157,8 +160,8 @@ impl Auth {
     /// - With a keytab, any reconnect may need the KDC, even while the tickets are valid. A KDC that does not respond
     ///   within 4 s then prevents the reconnect, which can cost a lock. To avoid that, renew the tickets with
     ///   `kinit -k` from a timer instead.
-    /// - Failover from a frozen KDC takes about 4 s over UDP. Over TCP it takes 22 s with `enforce_ok_as_delegate`, and
-    ///   otherwise more than a minute, if it happens at all.
+    /// - Failover from a frozen KDC takes a few seconds over UDP. Over TCP it takes tens of seconds with
+    ///   `enforce_ok_as_delegate`, and otherwise more than a minute, if it happens at all.
     /// - The realm comes only from `krb5.conf`. The host in a server's principal is its canonical name in DNS, unless
     ///   you set `dns_canonicalize_hostname = false` there.
     pub fn kerberos() -> Self {
@@ -178,7 +181,7 @@ impl Auth {
     ///
     /// # Errors
     ///
-    /// `Config` for any other form. The realm follows from `krb5.conf`, and cannot be named.
+    /// `Config` for any other form. The principal cannot include a realm, because the realm comes from `krb5.conf`.
     pub fn kerberos_for(server_principal: &str) -> Result<Self> {
         Auth::with_secret(Auth::KERBEROS, Secret::new(server_principal))
             .map_err(|why| Error::new(Auth::KERBEROS, "", ErrorKind::Config).with_detail(why))

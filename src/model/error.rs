@@ -184,8 +184,8 @@ impl Error {
 
     /// Whether a retry may succeed, and cannot apply a write twice.
     ///
-    /// That is so if the error [is transient](Self::is_transient) and nothing
-    /// [may have been applied](Self::may_have_applied). Pause between retries, and limit their number.
+    /// A retry is safe if the error [is transient](Self::is_transient) and nothing [may have been
+    /// applied](Self::may_have_applied). Pause between retries, and limit their number.
     ///
     /// ```
     /// use zkcells::{Error, ErrorKind};
@@ -199,7 +199,7 @@ impl Error {
         self.is_transient() && !self.may_have_applied()
     }
 
-    /// Whether the cause can pass by itself: an outage, a lost session or lock, or contention.
+    /// Whether the cause can go away by itself: an outage, a lost session or lock, or contention.
     ///
     /// This is enough to retry a call that may be applied twice, such as `ensure_path`. For other calls, use
     /// [`is_safe_to_retry`](Self::is_safe_to_retry). A lost guard stays lost: after `Revoked` or `SessionExpired`,
@@ -210,9 +210,10 @@ impl Error {
 
     /// Whether all or part of what the call was to write may have been applied, or may still be.
     ///
-    /// If this is `false`, none of it was. Missing ancestors that the call has created do not count, and neither
-    /// do the nodes with which a recipe waits, or the attempt that an interrupted `Queue::take` has used up.
-    /// `true` proves nothing: calls of several requests, such as
+    /// `false` means that nothing was applied, apart from side effects: missing ancestors that the call has created,
+    /// the nodes with which a recipe waits, and the attempt that an interrupted `Queue::take` has used up.
+    ///
+    /// `true` does not prove that anything was applied. Calls that send several requests, such as
     /// [`tree::remove_all`](crate::tree::remove_all), may report it as soon as they have sent a write.
     ///
     /// After `NotReplicated`, the source has the write, so do not repeat it. After

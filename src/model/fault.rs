@@ -28,7 +28,7 @@ pub enum OpKind {
     Write,
     /// Any read, with or without a watch, `sync` and multi-reads included.
     Read,
-    /// Sets, checks, removes or restores watches. Watches left by reads do not count.
+    /// Sets, checks, removes or restores watches. Reads that leave a watch do not match.
     Watch,
     /// Any request except pings.
     Any,
@@ -39,8 +39,7 @@ pub enum OpKind {
 }
 
 impl OpKind {
-    /// Restricts the fault to requests at or below `path`. A `multi` counts if one of its
-    /// operations does.
+    /// Restricts the fault to requests at or below `path`. A `multi` matches if one of its operations does.
     pub fn below(self, path: impl Into<String>) -> Target {
         Target { kind: self, below: Some(path.into()) }
     }

@@ -144,7 +144,7 @@ impl Lease {
     /// time is never in the future.
     ///
     /// While the lease is valid, this time is at least half a session timeout after the last committed renewal was
-    /// sent. The shortest timeout that was ever granted counts.
+    /// sent. That calculation uses the shortest timeout that a server has ever granted to the session.
     pub fn valid_until(&self) -> Moment {
         let until = self.renewed_until();
         if self.is_valid() { until } else { until.min(Moment::now()) }
@@ -189,7 +189,7 @@ impl Lease {
         matches!(*self.state.validity.lock(), Validity::Until(until) if until.is_past())
     }
 
-    /// Waits until the lease is lost and returns the reason. A missing renewal counts as a loss.
+    /// Waits until the lease is lost and returns the reason. A lease that is not renewed in time is lost, too.
     ///
     /// The future is ready whenever [`is_valid`](Self::is_valid) is false, even in a task that has used up Tokio's
     /// cooperative budget.
@@ -260,7 +260,7 @@ impl LeaseSender {
         }
     }
 
-    /// Ends the lease. Only the first reason counts.
+    /// Ends the lease. If the lease has already ended, it keeps its first reason.
     pub fn lose(&self, why: Loss) {
         self.state.lose(why);
     }

@@ -191,7 +191,7 @@ impl Multi {
         self.push(path.into_path().map(|path| MultiOp::Set { path, data, version }))
     }
 
-    /// Adds an operation that deletes a node. Unlike a raw [`MultiOp::Delete`], it refuses `/`, also of a mount.
+    /// Adds an operation that deletes a node. Unlike a raw [`MultiOp::Delete`], it refuses `/`, even on a mount.
     #[must_use]
     pub fn delete(self, path: impl IntoPath, version: Version) -> Self {
         self.push(delete_path(path).map(|path| MultiOp::Delete { path, version }))

@@ -309,7 +309,7 @@ pub const PERM_DIRECTORY: Perms = Perms::ALL;
 /// Vitess's permissions for nodes without children: `READ`, `WRITE` and `ADMIN`.
 pub const PERM_FILE: Perms = Perms(1 | 2 | 16);
 
-/// Whether `acl` marks a directory in Vitess's sense: every entry has [`PERM_DIRECTORY`].
+/// Whether `acl` is the ACL of a directory in Vitess's sense: every entry has [`PERM_DIRECTORY`].
 ///
 /// True for an empty ACL.
 #[doc(alias = "IsDirectory")]
@@ -403,10 +403,10 @@ pub struct CreateOptions {
 impl CreateOptions {
     /// Declares that the node's name or data contains `id`, and no other node does.
     ///
-    /// If the reply to the create is lost, the node is recognized by it, so the call usually succeeds. If the node is
-    /// missing and its parent has changed, another client may have deleted it. The call then fails with
-    /// `OutcomeUnknown`, and creates no second node. It also fails that way if the id is in data that has changed.
-    /// [`ZkConn`](crate::ZkConn#lost-replies) lists the other cases.
+    /// If the reply to the create is lost, the connection recognizes the node by its id, so the call usually succeeds.
+    /// It fails with `OutcomeUnknown`, and creates no second node, if the node is missing and its parent has changed,
+    /// because another client may have deleted the node. It also fails that way if the id is in the node's data, and
+    /// that data has changed. [`ZkConn`](crate::ZkConn#lost-replies) lists the other cases.
     #[must_use]
     pub fn with_id(mut self, id: impl Into<Arc<str>>) -> Self {
         self.id = Some(id.into());
@@ -453,10 +453,13 @@ pub enum Version {
     Any,
     /// Exactly this version; otherwise the write fails with `BadVersion`.
     ///
-    /// Versions are negative after 2³¹ writes, and pass through -1, which servers take for "any". A set or delete at
-    /// -1 is still conditional, because it is sent as a transaction. That set also needs the permission `READ`. That
-    /// delete also needs `WRITE`, and watches see a change of data before it. A check or an ACL change at -1 fails
-    /// with `BadArguments`.
+    /// Versions turn negative after 2³¹ writes, and eventually pass through -1, which servers read as "any version". So
+    /// `Exact(-1)` has special rules:
+    ///
+    /// - A set or a delete is sent as a transaction, which keeps it conditional.
+    /// - The set also needs the permission `READ`.
+    /// - The delete also needs `WRITE`, and watches see a change of data before the deletion.
+    /// - A check or an ACL change fails with `BadArguments`.
     Exact(i32),
 }
 

@@ -37,8 +37,9 @@ impl<T> Partial<T> {
         self.failed.into_iter().next().map_or(Ok(self.found), |failed| Err(failed.error))
     }
 
-    /// Returns the names of the cells that have failed as a whole, sorted. Single nodes that are unreadable, or do not decode,
-    /// do not make their cell count.
+    /// Returns the names of the cells that have failed as a whole, sorted.
+    ///
+    /// A cell is not listed just because some of its nodes are unreadable or do not decode.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)] async fn main() -> zkcells::Result<()> {
@@ -94,7 +95,7 @@ impl<T> Default for Partial<T> {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Failed {
-    /// The top of this part: `/zk/nyc` for a cell, or the path of a node that denied access or does not decode.
+    /// The root of this part: `/zk/nyc` for a cell, or the path of a node that denied access or does not decode.
     ///
     /// If a wildcard search loses its connection outside the cells, this is the part of the pattern before its first
     /// wildcard: `/app` for `/app/*/config`.

@@ -342,9 +342,9 @@ impl Rebase {
 
 /// The name of a cell, for example `nyc` or `us-east-1`.
 ///
-/// It has lower-case letters, digits, `_` and `-`, and starts and ends with a letter or digit. It
-/// does not end in `-global`: in a configuration that marks a site's own view of the global cell.
-/// `local` is an alias for the cell of this process, and `global` names the cell for all sites.
+/// It has lower-case letters, digits, `_` and `-`, and starts and ends with a letter or digit. It cannot end in
+/// `-global`, because the configuration uses that suffix for a site's own address of the global cell. `local` is an
+/// alias for the cell of this process, and `global` names the cell for all sites.
 ///
 /// ```
 /// use zkcells::CellName;

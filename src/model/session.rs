@@ -266,8 +266,8 @@ impl Session {
 
     /// The time until which servers keep the session, derived from its committed writes.
     ///
-    /// It is at least half a timeout after the last write was sent. Regular writes over one
-    /// connection prove more.
+    /// It is at least half a timeout after the last write was sent. It can be later if the session writes regularly
+    /// over one connection.
     ///
     /// Reads and pings prove nothing. A follower that has lost its leader still replies to them, while the
     /// leader may expire the session.

@@ -43,7 +43,8 @@ use super::auth::Secret;
 ///   CAs.
 /// - With an explicit CA, it refuses certificates with dates before 1970.
 /// - It tries no reverse DNS lookup; set `server_name` instead.
-/// - Below a CA with name constraints, it accepts none of the last three kinds listed above.
+/// - Below a CA with name constraints, it refuses version 1 certificates, certificates with the host only in the CN,
+///   and chains with `anyExtendedKeyUsage` or critical certificate policies.
 /// - An issuer's name must match the CA's subject byte for byte, and a CN must be ASCII or UTF-8.
 ///
 /// # Examples

@@ -177,8 +177,9 @@ fn order_targets(mut remaining: Vec<ServiceTarget>) -> Vec<ServiceTarget> {
 /// The child is named after the address or host and the ports, as in `10-0-0-7-8080`. If that is too long for a DNS
 /// label, as with many Kubernetes host names, the name is shortened and ends in a hash. The entry keeps the full host name.
 ///
-/// To change an entry, such as its weight, release the guard and register again. The entry is missing in between. After a
-/// drop of the guard, this call waits for the old entry's deletion, but beside a live guard it fails with `NodeExists`.
+/// To change an entry, such as its weight, release the guard and register again. The entry is missing in between. If
+/// you have dropped the old guard, this call waits until the old entry is deleted. If you still hold it, the call fails
+/// with `NodeExists`.
 ///
 /// # Errors
 ///

@@ -15,13 +15,13 @@
 //! # Ok(()) }
 //! ```
 //!
-//! A service can also have members: children whose entries count for the service, too. Members are ephemeral
-//! children, such as those that [`register`] creates, and instances of Curator's service discovery.
+//! A service can also have members: children whose entries belong to the service, too. Members are ephemeral children,
+//! such as those that [`register`] creates, and instances of Curator's service discovery.
 //!
 //! Instances that are disabled, or whose Spring Cloud `instance_status` is not `UP`, are left out.
 //!
 //! A node name with dots keeps its order: `/zk/nyc/zkns/com.acme.sales` is `com.acme.sales` in that zone. If
-//! `sales/acme/com` exists, too, that node gets the name. Characters that DNS does not allow become `-`.
+//! `sales/acme/com` exists, too, the name resolves to that node instead. Characters that DNS does not allow become `-`.
 //!
 //! The crate `zkcells-server` serves these names as DNS, as in `zk gateway --dns` and `zk pdns`.
 

@@ -21,9 +21,9 @@ use crate::runtime::join::join_all;
 
 /// Creates `path` and all missing ancestors. Returns the created path and its [`Stat`].
 ///
-/// Ancestors are empty and persistent, whatever the mode in `options`. They get the ACL of the node, in which
-/// clients with `WRITE` also have `CREATE` and `DELETE`. `/zk` and the root of a cell are shared, so they get the
-/// default ACL of the connection, which is the cell's `acl`.
+/// Ancestors are empty and persistent, whatever the mode in `options`. They get the ACL of the node, plus `CREATE` and
+/// `DELETE` for each entry that has `WRITE`. `/zk` and the root of a cell are shared, so they get the default ACL of
+/// the connection, which is the cell's `acl`.
 ///
 /// It takes one round trip if the parent exists, and otherwise three.
 ///
@@ -159,7 +159,8 @@ async fn create_with_ancestors<F: Future<Output = Result<Reply>>>(
 /// If `path` exists, a [`sync`](crate::ConnExt::sync) and a second read confirm that. No cache or read-only session
 /// serves these reads. After a lost request or reply, it starts again.
 ///
-/// If a recipe on this connection has created `path` as its [directory](crate::recipes#directories), it now stays.
+/// If a recipe on this connection has created `path` as its [directory](crate::recipes#directories), the recipe will
+/// not remove it after this call.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

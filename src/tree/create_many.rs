@@ -24,9 +24,9 @@ pub struct Created {
 
 /// Creates many nodes and their missing ancestors.
 ///
-/// `nodes` can be in any order. Existing nodes are not changed, and listed in [`Created::existed`]. If
-/// a path is given twice, the first entry counts. New nodes get `options`, and ancestors are created as
-/// with [`create_all`](super::create_all).
+/// `nodes` can be in any order. Existing nodes are not changed, and listed in [`Created::existed`]. If a path is given
+/// twice, the first entry wins. New nodes get `options`, and ancestors are created as with
+/// [`create_all`](super::create_all).
 ///
 /// It takes one request for every 500 nodes or 1 MiB, and up to eight are sent at the same time.
 ///
@@ -110,9 +110,9 @@ async fn create_missing(
 
 /// Writes the data of many nodes, and creates missing nodes.
 ///
-/// Existing nodes keep their mode and their ACLs, and are listed in [`Created::existed`]. New
-/// nodes get `options`, and missing ancestors are created as with [`create_all`](super::create_all).
-/// If a path is given twice, the last entry counts. Unlike [`put`], it needs `CREATE` even for existing nodes.
+/// Existing nodes keep their mode and their ACLs, and are listed in [`Created::existed`]. New nodes get `options`, and
+/// missing ancestors are created as with [`create_all`](super::create_all). If a path is given twice, the last entry
+/// wins. Unlike [`put`], it needs `CREATE` even for existing nodes.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

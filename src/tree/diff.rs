@@ -30,14 +30,16 @@ const MAX_LEAD_BYTES: usize = 8 << 20;
 /// Returns the nodes in which the subtree `target_path` differs from `source_path`, in the order of a scan.
 ///
 /// The subtrees may be on different connections. The stream keeps both connections, so it borrows nothing. It needs as
-/// much memory as two [scans](super::scan()), and up to 8 MiB more for each side. Like them, it is not a snapshot.
+/// much memory as two [scans](super::scan()), and up to 8 MiB more for each side. Like a scan, it does not read a
+/// snapshot.
 ///
-/// Ephemeral nodes count as missing. Zxids and times are not compared. At the top of an ensemble, `/zookeeper` and
-/// `/zkcells` are left out, and so is `/keeper` on ClickHouse Keeper.
+/// Ephemeral nodes are treated as missing. Zxids and times are not compared. At the root of an ensemble, `/zookeeper`
+/// and `/zkcells` are left out, and so is `/keeper` on ClickHouse Keeper.
 ///
 /// By default, it also compares ACLs and sequence counters. Each created child raises its parent's counter, even an
-/// ephemeral one, so the directory of a lock can differ although its data is equal. [`Aspects::without_counters`] turns
-/// that off. Without the `ADMIN` permission, servers hide password hashes, so `digest` entries of the same user look equal.
+/// ephemeral one, so the directory of a lock can differ although its data is equal. Use [`Aspects::without_counters`]
+/// to ignore the counters. Without the `ADMIN` permission, servers hide password hashes, so `digest` entries of the
+/// same user look equal.
 ///
 /// [Null data](crate::null) differs from empty data. A `MemoryConn` keeps it, but a session with a server keeps it only
 /// with [`SessionOptions::with_null_data`](crate::SessionOptions::with_null_data). If neither connection keeps it, that
@@ -218,7 +220,9 @@ impl Pair {
         counter(&self.source).saturating_sub(counter(&self.target))
     }
 
-    /// Whether both nodes exist, and one of `versions` differs. A known counter may be ahead in the target.
+    /// Whether both nodes exist, `versions` includes the node, and its data versions differ.
+    ///
+    /// With [`Versions::Counters`], a higher version in the target is not a difference.
     pub fn version_differs(&self, versions: Versions) -> bool {
         self.both().is_some_and(|(source, target)| {
             let [from, to] = [source, target].map(|it| it.stat.version.cast_unsigned());

@@ -5,8 +5,8 @@
 //!
 //! They need few round trips, because hundreds of reads or writes share one request.
 //!
-//! One request is atomic, but a whole operation is not. Each function documents what may be left after
-//! an error, and [`Error::may_have_applied`](crate::Error::may_have_applied) reports whether anything can be.
+//! One request is atomic, but a whole operation is not. Each function documents what may be left after an error, and
+//! [`Error::may_have_applied`](crate::Error::may_have_applied) reports whether anything may have been written.
 //!
 //! [`ensure_path`] and [`remove_all`] continue after a lost request or reply, up to five times in
 //! a row. Reads are resent by the connection. An outage that outlasts the deadline of a request fails any operation.

@@ -12,8 +12,8 @@ use crate::model::{IntoPath, Node, Result, ZkPath};
 /// Reads `path` and all its descendants with their data. Each node comes before its children, and siblings are sorted.
 ///
 /// It reads ahead in bounded batches, so the subtree need not fit in memory. The result is not a snapshot. The stream
-/// keeps `conn`, so a function can return it. To share a connection, pass a clone or an `Arc<dyn Conn>`.
-/// [`scan`](super::scan()) also reads ACLs, or only a part of the subtree.
+/// keeps `conn`, so a function can return it. To share a connection, pass a clone or an `Arc<dyn Conn>`. To read ACLs,
+/// or only a part of the subtree, use [`scan`](super::scan()).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -28,8 +28,8 @@ use crate::model::{IntoPath, Node, Result, ZkPath};
 /// # Errors
 ///
 /// An error takes the place of an unreadable subtree, and the stream continues after it. After `Closed`, or an error
-/// that [`is_unavailable`](crate::Error::is_unavailable), the rest of that cell is skipped. Outside `/zk`, all nodes
-/// count as one cell. `NoNode` is only reported for `path`.
+/// that [`is_unavailable`](crate::Error::is_unavailable), the rest of that cell is skipped. All nodes outside `/zk` are
+/// treated as one cell. `NoNode` is only reported for `path`.
 pub fn read(conn: impl Conn, path: impl IntoPath) -> Nodes {
     Nodes(scan(conn, path, ScanOptions::default()))
 }

@@ -20,10 +20,10 @@ use crate::runtime::backoff;
 /// Other clients may delete nodes of the subtree at the same time. If they create nodes, this function
 /// tries again a few times. A node that this client may not list is deleted if it has no children.
 ///
-/// After a lost request or reply, it continues as long as `path` is the same node. So it leaves a tree that another
-/// client has created in the place of the deleted one. Nodes that are gone by then count as deleted by this call.
-/// With local sessions, a frozen follower can still apply the lost delete within `syncLimit`, even to new nodes of the
-/// same names.
+/// After a lost request or reply, it continues as long as `path` is still the same node, so it leaves alone a new tree
+/// that another client has created at that path. The returned number then includes the nodes that are already gone. If
+/// the servers have local sessions, a frozen follower can still apply the lost delete within `syncLimit`, even to new
+/// nodes with the same names.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -37,7 +37,8 @@ use crate::runtime::backoff;
 ///
 /// # Errors
 ///
-/// - `NoNode` if `path` does not exist. `BadArguments` for `/`, also of a mount or a chroot, but not for `/zk/<cell>`.
+/// - `NoNode` if `path` does not exist. `BadArguments` for `/`, even on a mount or below a chroot. `/zk/<cell>` can be
+///   deleted.
 /// - `Contended` if other clients create nodes below `path` on every try.
 /// - `OutcomeUnknown` if writes keep getting lost, or if `path` cannot be read after one of them.
 /// - `WrongEnsemble` if the session ends, and neither `path` nor an ancestor shows that the next session reaches the

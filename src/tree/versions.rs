@@ -6,7 +6,7 @@ use super::scan::Entry;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Versions {
-    /// None.
+    /// No version is compared.
     Ignored,
     /// The versions that applications are known to use as counters:
     ///
@@ -15,12 +15,12 @@ pub enum Versions {
     ///   (ClickHouse issue 17957).
     #[default]
     Counters,
-    /// All.
+    /// The version of every node is compared.
     All,
 }
 
 impl Versions {
-    /// Whether the version of `node` is one of these.
+    /// Whether this setting compares the version of `node`.
     pub fn include(self, node: &Entry) -> bool {
         match self {
             Versions::Ignored => false,

@@ -37,7 +37,8 @@ pub fn walk(
     async move { walking.await?.complete() }
 }
 
-/// Like [`walk()`], but continues if the children of a node cannot be listed. That node is both found and failed.
+/// Like [`walk()`], but continues if the children of a node cannot be listed. That node is listed in both `found` and
+/// `failed`.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

@@ -7,7 +7,7 @@ use crate::model::{Error, Failed, Node, ZkPath};
 
 /// A difference between two states of a view.
 ///
-/// Applied in order to an empty map, changes give the nodes of the view.
+/// Applying the changes in order to an empty map reproduces the nodes of the view.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Change {
@@ -21,7 +21,7 @@ pub enum Change {
     Created(ZkPath, Node),
     /// The data of the node was set.
     Updated(ZkPath, Node),
-    /// The node was deleted, or may no longer be read. In that case, [`State::Partial`] follows.
+    /// The node was deleted, or the session may no longer read it. In the second case, [`State::Partial`] follows.
     Deleted(ZkPath),
     /// The state of the subtree at this path.
     State(ZkPath, State),
@@ -72,7 +72,7 @@ pub enum State {
 }
 
 impl State {
-    /// Returns the error that an operator must see: any error but an outage, which passes by itself.
+    /// Returns the error that an operator must see: any error except an outage, from which the view recovers by itself.
     ///
     /// For `Partial`, it is the error of the first unreadable node.
     pub fn failure(&self) -> Option<&Error> {

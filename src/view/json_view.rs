@@ -49,8 +49,8 @@ pub fn watch_json<T: DeserializeOwned>(
 /// was decoded from it. The view logs a warning once, and [`values`](Self::values) has the reason among its failures. A node
 /// that is deleted and created again has no earlier value.
 ///
-/// Only values that you have asked for are decoded. To keep the very last good value, call `get` after each of the
-/// [`changes`](Self::changes).
+/// Only values that you ask for are decoded, so a good value that you never asked for is not kept. To keep the most
+/// recent good value, call `get` after each of the [`changes`](Self::changes).
 #[must_use = "nodes are followed only while this exists"]
 pub struct JsonView<T> {
     nodes: WildcardView,
@@ -102,14 +102,14 @@ impl<T: DeserializeOwned> JsonView<T> {
         }
     }
 
-    /// Like [`WildcardView::nodes`]. A node that does not decode is listed as failed, with `BadData`. If it has a last good
-    /// value, it is also found. No I/O.
+    /// Like [`WildcardView::nodes`]. A node that does not decode is listed as failed, with `BadData`. If it has a last
+    /// good value, it is listed in `found`, too. No I/O.
     pub fn values(&self) -> Partial<(ZkPath, Arc<Versioned<T>>)> {
         self.decode_all(self.nodes.nodes())
     }
 
-    /// Returns the changes of the nodes; see [`WildcardView::changes`]. After one, [`get`](Self::get) has its value or
-    /// a newer one.
+    /// Returns the changes of the nodes; see [`WildcardView::changes`]. After a change, [`get`](Self::get) returns the
+    /// value of that change or a newer one.
     pub fn changes(&self) -> Updates<Change> {
         self.nodes.changes()
     }

@@ -4,8 +4,9 @@
 //! returns a [`WildcardView`] of the nodes that match a pattern, such as `/zk/*/vt/tablets/*`, while cells are added,
 //! removed, or cannot be reached. [`watch_json`] also decodes them.
 //!
-//! Both report [`Change`]s. Applied to an empty map, these give the current nodes, and then each
-//! difference. A cell that cannot be reached keeps its nodes: they are not reported as deleted.
+//! Both report [`Change`]s. The first changes list the current nodes, and later ones describe each difference, so
+//! applying them to an empty map reproduces the view. The nodes of an unreachable cell stay in the view, and are not
+//! reported as deleted.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -36,16 +37,17 @@
 //!
 //! # What a view shows
 //!
-//! After a change, the node is read again, so a view shows the newest state and may skip states
-//! before it. A node that was deleted and created again is reported as both. When changes may have
-//! been missed, for example during a reconnect, the whole subtree is read again, and the differences
-//! are reported.
+//! After a change, the node is read again, so a view shows the newest state and may skip states before it. A node that
+//! was deleted and created again is reported as a deletion and a creation. When changes may have been missed, for
+//! example during a reconnect, the whole subtree is read again, and the differences are reported.
 //!
-//! ZooKeeper reports neither changes of ACLs nor changes of nodes that the session may not read. To find these, all views
-//! of a session share one `exists` in about 10 s, and check their nodes in turn. Every second turn goes to the root of a
-//! view, and also finds new children of that root. So a round of 1,000 nodes takes over five hours. For a shorter bound, use
-//! [`ViewOptions::with_reread_every`]. A check also lists a directory whose children have changed, unless the view has
-//! them all and the last change was a create.
+//! ZooKeeper sends no event when an ACL changes, or when a node changes that the session may not read. To find these
+//! changes, views check their nodes one at a time, with one `exists` about every 10 s for all views of a session
+//! together. Every second check goes to the root of a view, and also finds new children of that root. **Checking 1,000
+//! nodes therefore takes over five hours.** If you need a shorter bound, use [`ViewOptions::with_reread_every`].
+//!
+//! If a check shows that the children of a node have changed, the view lists them again, unless it already has them all
+//! and the last change was a create.
 //!
 //! A view is not a consistent snapshot. It lags behind the servers, even behind the writes of its own
 //! connection, and can show part of a `multi`.
@@ -59,8 +61,8 @@
 //! - Silent servers are noticed only after two fifths of the session timeout. Until then, only the view's
 //!   [`age`](TreeView::age) shows the outage.
 //! - A view that has found nodes that it may not read reports `Partial` instead of `Live`. It tries them again every
-//!   10 s. A view of `tablets/*/action` does not list the tablets' children, so an unreadable tablet does not count.
-//!   With `{action,state}` in its place, it does.
+//!   10 s. A view of `tablets/*/action` stays `Live` despite an unreadable tablet, because it never lists a tablet's
+//!   children. A view of `tablets/*/{action,state}` does list them, so it reports `Partial`.
 //! - After a session expiry, all nodes are read again in the new session.
 //! - A consumer that is too slow gets a `Reset`, and then all nodes again.
 //! - If the task of a view panics, for example in your own `Conn`, the view reports `Ended`.

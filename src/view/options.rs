@@ -45,7 +45,7 @@ impl ViewOptions {
         self
     }
 
-    /// Keeps only nodes that match this pattern. It starts at the root, like a path.
+    /// Keeps only nodes that match this pattern. The pattern is an absolute path, not relative to the view.
     #[must_use]
     pub fn with_pattern(mut self, pattern: Pattern) -> Self {
         self.pattern = Some(pattern);

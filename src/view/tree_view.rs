@@ -115,9 +115,9 @@ impl TreeView {
 
     /// How long ago the view was last known to be up to date; [`Duration::MAX`] if it has never been read.
     ///
-    /// It counts from the last reply of the server, so it also grows during an outage that is not detected yet. On a
-    /// healthy but idle connection, it reaches about a quarter of the session timeout. It does not include the lag of
-    /// that server behind its leader, which has no bound if read-only mode is allowed.
+    /// The age is measured from the last reply of the server, so it also grows during an outage that is not detected
+    /// yet. On a healthy but idle connection, it reaches about a quarter of the session timeout. It does not include
+    /// the lag of that server behind its leader, which has no bound if read-only mode is allowed.
     pub fn age(&self) -> Duration {
         self.0.shared.check_not_forked().map_or(Duration::MAX, |()| self.0.shared.age())
     }

@@ -26,10 +26,10 @@ use crate::wildcard::{IntoPattern, Pattern};
 
 /// Follows all nodes that match `pattern`. The first read runs in the background.
 ///
-/// In `/zk/*/vt/tablets/*`, the first star stands for all cells. Each cell has its own [`State`], and a
-/// cell that cannot be reached does not delay the others. Cells that are added to the configuration are
-/// followed, too. A cell that the pattern names, as in `/zk/{local,ams}/app`, fails with `UnknownCell` while it is not
-/// configured. If the pattern has a single cell without braces, that error ends a view that was never read.
+/// In `/zk/*/vt/tablets/*`, the first star stands for all cells. Each cell has its own [`State`], and a cell that
+/// cannot be reached does not delay the others. Cells that are added to the configuration are followed, too. A cell
+/// that the pattern names, as in `/zk/{local,ams}/app`, fails with `UnknownCell` while it is not configured. If the
+/// pattern names just one cell, without braces, that error ends the view, unless the view has been read before.
 ///
 /// Each cell needs one session and one recursive watch. Servers before 3.6 have no recursive watches. The
 /// [module page](super) has an example.
@@ -100,7 +100,8 @@ impl WildcardView {
     ///
     /// # Errors
     ///
-    /// The error of the first cell, if no cell could be read. `UnknownCell` if the pattern is outside of `/zk`.
+    /// The error of the first cell, if no cell could be read. On a `MetaConn`, `UnknownCell` if the pattern is outside
+    /// of `/zk`.
     ///
     /// # Cancel safety
     ///

@@ -6,11 +6,11 @@ use crate::conn::{Conn, ConnExt as _};
 use crate::model::{CellName, ErrorKind};
 
 impl Pattern {
-    /// Returns the pattern without the cell `local`, if it also matches the local cell of `conn` by name.
+    /// Removes the cell `local` from the pattern if the pattern also matches the local cell of `conn` by its real name.
     ///
     /// The searches and views of this crate do that themselves. Use it to compare their results with the names in a
-    /// pattern. The [text](Self::as_str) stays as it was written. It cannot fail: unless `conn` leads to a
-    /// [`MetaConn`](crate::MetaConn), which replies without I/O, the pattern is unchanged.
+    /// pattern. The [text](Self::as_str) stays as it was written. This call cannot fail. It changes the pattern only if
+    /// `conn` is, or wraps, a [`MetaConn`](crate::MetaConn), which replies without I/O.
     ///
     /// # Cancel safety
     ///

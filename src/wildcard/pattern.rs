@@ -44,8 +44,8 @@ impl Pattern {
     ///
     /// # Errors
     ///
-    /// `BadPattern` if `text` is malformed, if all its braces together make more than 1,000 alternatives, or if one of
-    /// them has more than about 1 KiB from its first wildcard on.
+    /// `BadPattern` if `text` is malformed, if all its braces together make more than 1,000 alternatives, or if an
+    /// alternative is longer than about 1 KiB, measured from its first wildcard.
     pub fn new(text: impl AsRef<str>) -> Result<Self> {
         let text = text.as_ref();
         match parse(text) {

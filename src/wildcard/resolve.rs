@@ -54,12 +54,12 @@ const CELL_LEVEL: usize = 2;
 /// [`Partial::failed`], and the result has the nodes of all other cells. All cells are searched at the same
 /// time, so any number of unreachable cells cost the deadline of one call.
 ///
-/// A cell whose servers all refuse connections costs at most 2 s, and later searches report it at once, until it accepts
-/// a connection. But a search of one named cell, such as `/zk/nyc/*`, waits for its deadline like any other call. So does
-/// a search of a cell that is silent, has no quorum, or is down behind a gateway.
+/// A cell whose servers all refuse connections costs at most 2 s, and later searches report it at once, until it
+/// accepts a connection. But a search waits for its deadline, like any other call, if it names just one cell, as
+/// `/zk/nyc/*` does, or if a cell is silent, has no quorum, or is down behind a gateway.
 ///
-/// Only existing nodes are returned, even for a pattern without wildcards. `/zk/*` itself asks no cell. [`read`] also
-/// returns their data.
+/// Only existing nodes are returned, even for a pattern without wildcards. To get their data as well, use [`read`]. The
+/// pattern `/zk/*` sends no request to any cell.
 ///
 /// Each component with a wildcard takes a few round trips, even for thousands of nodes.
 ///
@@ -85,7 +85,7 @@ pub fn resolve(
     resolve_all(conn, [pattern])
 }
 
-/// Like [`resolve`], for several patterns. The paths are in the order of `patterns`, so one may be listed twice.
+/// Like [`resolve`], for several patterns. The paths are in the order of `patterns`, so a path may be listed twice.
 ///
 /// A cell that is down is listed once, and delays the call only once.
 ///
@@ -159,7 +159,8 @@ pub fn read(
     }
 }
 
-/// Like [`read`], but decodes each node from JSON. A node that is no `T` is listed as failed, with `BadData`.
+/// Like [`read`], but decodes each node from JSON. A node that does not decode as `T` is listed as failed, with
+/// `BadData`.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {

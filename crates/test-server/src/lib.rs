@@ -194,7 +194,7 @@ impl Server {
         self.ensemble.served.close_served_connections(None)
     }
 
-    /// Delays each reply and event, also those that are waiting. Requests are still executed at once.
+    /// Delays each reply and event, including those that are already queued. Requests are still executed at once.
     pub fn delay(&self, delay: Duration) {
         self.ensemble.delay(delay);
     }
@@ -305,9 +305,11 @@ impl Server {
         self.ensemble.heal().await
     }
 
-    /// Opens an HTTP control port at `address`, with a request for each fault, such as `POST /stop?member=1`.
-    /// `zk test-server --help` lists them. Anyone who can connect may use them, except web pages. The `Host` of a
-    /// request must be [allowed](ServerBuilder::with_allowed_host). Returns the address.
+    /// Opens an HTTP control port at `address`, and returns its address.
+    ///
+    /// Each fault has a request, such as `POST /stop?member=1`, and `zk test-server --help` lists them. Any client that
+    /// can connect may send them, except web pages: a request with an `Origin` header is refused. The `Host` of a
+    /// request must be [allowed](ServerBuilder::with_allowed_host).
     ///
     /// # Errors
     ///
@@ -334,8 +336,8 @@ impl ServerBuilder {
 
     /// Starts with `nodes`, such as the result of a [scan](zkcells::tree::scan), with their stats, ACLs and modes.
     ///
-    /// Ephemeral nodes are left out. Missing ancestors are open to all clients, and so are nodes without an ACL. A
-    /// scan reads ACLs only with `including_acls`. If it lacks the `ADMIN` permission, their password hashes are
+    /// Ephemeral nodes are left out. Missing ancestors, and nodes without an ACL, are open to all clients. A scan reads
+    /// ACLs only with `including_acls`. If the scan lacked the `ADMIN` permission, the password hashes in its ACLs are
     /// hidden, so `digest` users are locked out.
     ///
     /// # Errors
@@ -364,7 +366,8 @@ impl ServerBuilder {
 
     /// Gives the ensemble local sessions, which expire at each election and cannot move to another member.
     ///
-    /// As in ZooKeeper, this needs at least two [members](Self::with_members). Unlike there, no write arrives late.
+    /// As in ZooKeeper, this needs at least two [members](Self::with_members). Unlike in ZooKeeper, no write arrives
+    /// late.
     pub fn with_local_sessions(mut self, local_sessions: LocalSessions) -> Self {
         self.ensemble = self.ensemble.with_local_sessions(local_sessions);
         self

@@ -71,19 +71,20 @@ const MAX_UNWATCHED_READS: usize = 1000;
 /// # Ok(()) }
 /// ```
 ///
-/// While its cell replies, a read never overtakes an earlier write or [`sync`](crate::ConnExt::sync): until the reply to that call
-/// has been awaited, all reads of its cell go to the servers. After your own `sync`, but not after
-/// the sync of a recipe or helper, each node of the cell is read again.
+/// As long as a cell is reachable, a read never overtakes an earlier write or [`sync`](crate::ConnExt::sync): all reads
+/// of that cell go to the servers until you have awaited the earlier call. After you call `sync`, the next read of each
+/// node in the cell goes to the servers, too. The syncs that recipes and helpers send do not have that effect.
 ///
-/// A [`read_many`](crate::ConnExt::read_many) is served from memory for all of its nodes in a cell, or
-/// for none of them. Concurrent misses of a node share one request if they are
-/// [declared idempotent](crate::ScopedConn::with_idempotence).
+/// Within one cell, a [`read_many`](crate::ConnExt::read_many) is served either entirely from memory or entirely by the
+/// servers. Concurrent misses of a node share one request if they are [declared
+/// idempotent](crate::ScopedConn::with_idempotence).
 ///
 /// # Limits
 ///
-/// - ZooKeeper reports no changes of ACLs, and since 3.8.4 and 3.9.2 no changes of nodes that the session may
-///   not read. So a listing can lack such a child, or still have it, for up to
-///   [`CacheOptions::with_acl_bound`] or until a `sync`. A read that falls back has no such bound.
+/// - ZooKeeper reports no changes of ACLs, and since 3.8.4 and 3.9.2 no changes of nodes that the session may not read.
+///   So a cached listing can miss an unreadable child, or still show a deleted one, until the [ACL
+///   bound](CacheOptions::with_acl_bound) has passed or you call `sync`. That bound does not apply to a stale read
+///   during an outage.
 /// - A read from memory can overtake an earlier read that is still in flight. Await the first read if their order
 ///   matters, or send up to 32 reads in one `read_many`.
 /// - After each event of your own watches and views on this connection, the reads of that cell go to the servers for
@@ -92,9 +93,9 @@ const MAX_UNWATCHED_READS: usize = 1000;
 ///
 /// Servers before 3.6 have no recursive watches. Then all reads go to the servers.
 ///
-/// The cache watches each cell that it is used for as a whole, so it receives an event for every change in that cell,
-/// even if it holds only one node. In a busy cell, wrap a [`MountedConn`](crate::MountedConn) of the subtree
-/// that you read.
+/// The cache sets one recursive watch on the whole of each cell that you read, so it receives an event for every change
+/// in that cell, even if it holds only one node. In a busy cell, wrap a [`MountedConn`](crate::MountedConn) of the
+/// subtree that you read.
 ///
 /// [`CacheOptions::with_max_stale`] keeps reads working in outages, as Vitess's `zkocc` does.
 ///
@@ -102,9 +103,9 @@ const MAX_UNWATCHED_READS: usize = 1000;
 ///
 /// - Entries from before a reconnect are never used after it.
 /// - After a session expiry, nothing is served from memory until the new session watches the cell.
-/// - A certificate that is unreadable or rejected counts as a lost connection. Before the first session, calls fail
+/// - A certificate that is unreadable or rejected is treated as a lost connection. Before the first session, calls fail
 ///   with `AuthFailed`.
-/// - An unreachable cell does not affect reads of other cells, and their traffic does not evict its entries.
+/// - An unreachable cell does not affect reads of other cells, and traffic to other cells does not evict its entries.
 /// - The cache keeps working while the caller's runtime is idle, blocked or gone.
 ///
 /// # Stale reads
@@ -112,16 +113,18 @@ const MAX_UNWATCHED_READS: usize = 1000;
 /// [`CacheOptions::with_max_stale`] says which reads fall back to memory in an outage. These limits apply, too:
 ///
 /// - A reconnect invalidates all entries of a cell, so a cell that fails again at once has few entries left.
-/// - A change invalidates the entries of its node, and a create or delete also invalidates its parent's. A preload
-///   reads them again in its next round, after a pause of half of `acl_bound`.
-/// - Reads are not cached until their cell is watched. The cache repeats them if the watch is set within 10 s, but
-///   keeps at most 1,000 such requests for all cells together, duplicates included. A preload has no such limit.
+/// - A change invalidates the entries of its node, and a create or delete also invalidates the parent's entries. A
+///   preload reads these nodes again in its next round, after a pause of half of `acl_bound`.
+/// - Reads are not cached until their cell is watched. If the watch is set within 10 s, the cache repeats the earlier
+///   reads to fill its entries. It remembers at most 1,000 of them for all cells together, duplicates included. A
+///   preload has no such limit.
 /// - While the cache has no watch on the local cell, a `read_many` that includes `/zk/local` gets no stale data from
 ///   any cell.
 /// - The cache cannot tell whether an unwatched cell is local, so writing to it also invalidates that path under
 ///   `/zk/local`. Likewise, writing to an unwatched `/zk/local` invalidates that path in every cell.
 /// - A revoked permission is noticed only with the next reply for that node, and a preload does not read valid entries
-///   again. So a node that was not read since then can be served in an outage, however long ago its ACL changed.
+///   again. So a node that has not been read since the revocation can be served in an outage, however long ago its ACL
+///   changed.
 /// - ZooKeeper sends no events for nodes that you cannot read, so a stale read may report them and their descendants
 ///   as missing, or miss their changes. That can happen even after a `sync`, and even if you have seen those nodes.
 #[derive(Clone)]
@@ -218,8 +221,8 @@ impl CachedConn {
     ///
     /// The first read also starts the watch, so calling this is optional.
     ///
-    /// It returns if the servers have no recursive watches, or the connection is closed. It keeps waiting while the
-    /// cell is down or misconfigured.
+    /// It also returns, without a watch, if the servers have no recursive watches, or the connection is closed. It
+    /// keeps waiting while the cell is down or misconfigured.
     ///
     /// # Cancel safety
     ///
@@ -276,10 +279,9 @@ impl CachedConn {
         })
     }
 
-    /// Reads a node as [`read`](Self::read) does, but not older than any write that was confirmed to any
-    /// client before this call.
+    /// Like [`read`](Self::read), but the reply includes every write that was confirmed to any client before this call.
     ///
-    /// It waits for a [`sync`](crate::ConnExt::sync), and so for a majority of the servers.
+    /// It waits for a [`sync`](crate::ConnExt::sync), which needs a majority of the servers.
     ///
     /// Only the data of an existing node can then come from memory. Its ACL, and the counters of children in
     /// its stat, have the [limits](Self#limits) of other cached replies.

@@ -53,24 +53,25 @@ impl CacheOptions {
 
     /// Sets the size limit for the entries **of each cell**. By default 64 MiB.
     ///
-    /// An entry counts as its data, twice its path, and 300 bytes. A burst of new entries can exceed the limit for a
-    /// short time. A cell frees its expired entries only when it is read. With `with_max_stale`, entries stay until
-    /// they are evicted.
+    /// The size of an entry is the length of its data, plus twice the length of its path, plus 300 bytes. A burst of
+    /// new entries can exceed the limit for a short time. A cell frees its expired entries only when it is read. With
+    /// `with_max_stale`, entries stay until they are evicted.
     #[must_use]
     pub fn with_max_bytes(mut self, bytes: u64) -> Self {
         self.max_bytes = bytes;
         self
     }
 
-    /// Lets reads fall back to memory while their cell is down, silent or slow, for this long after its last reply.
+    /// Lets reads fall back to memory while their cell is down, silent or slow, for up to `time` after its last reply.
     ///
     /// By default zero: then reads wait for the servers, as without a cache. Choose more than the session timeout,
     /// because the last reply of an idle session can be a quarter of that old.
     ///
-    /// A read falls back if its cell has not replied for about 1 s, or at its [deadline](crate::Call::within). A timeout
-    /// of Tokio drops the read instead, so use a deadline. The request continues, and refreshes the entry. Until the
-    /// cell replies again, later reads fall back at once. [`CachedReply`](crate::CachedReply) shows a fallback. A
-    /// `read_many` falls back for all its nodes in a cell, or for none.
+    /// A read falls back if its cell has not replied for about 1 s, or at its [deadline](crate::Call::within). Do not
+    /// use `tokio::time::timeout`, which drops the read before it can fall back. After a fallback, the request
+    /// continues in the background, and refreshes the entry. Until the cell replies again, later reads fall back at
+    /// once. [`CachedReply`](crate::CachedReply) shows a fallback. A `read_many` falls back for all its nodes in a
+    /// cell, or for none.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -88,23 +89,29 @@ impl CacheOptions {
     /// # Ok(()) }
     /// ```
     ///
-    /// Any valid entry will do, whatever its age. An entry is invalidated when its node changes or is written through
-    /// the cache, even by a write that fails. Creating or deleting a child counts as such a write. An entry is also
-    /// invalidated when a read of its node fails with `NoAuth`, at a reconnect and when the session ends, and it can be
-    /// evicted. A valid listing also shows which nodes are missing. See also the
-    /// [limits of stale reads](crate::CachedConn#stale-reads).
+    /// A read can fall back to any valid entry, however old. A valid listing of children also serves to report that a
+    /// node is missing. An entry can be evicted, and it is invalidated in these cases:
     ///
-    /// Calls that only read, such as wildcards, `tree::read`, `naming::lookup` and `TypedNode::get`, fall back, too, if their
-    /// subtree is preloaded. Their results do not show it, so a wildcard does not list such a cell as failed.
+    /// - Its node changes.
+    /// - Its node is written through the cache, even if the write fails. That includes creating or deleting a child.
+    /// - A read of its node fails with `NoAuth`.
+    /// - The session reconnects or ends.
+    ///
+    /// See also the [limits of stale reads](crate::CachedConn#stale-reads).
+    ///
+    /// Calls that only read, such as wildcards, `tree::read`, `naming::lookup` and `TypedNode::get`, fall back, too, if
+    /// their subtree is preloaded. Their results do not show the fallback, so a wildcard does not list the unreachable
+    /// cell as failed.
     ///
     /// These reads wait for the servers:
     ///
-    /// - A read without an entry or such a listing. So [preload](Self::with_preload) the nodes that you need in an outage, by the
-    ///   name of the cell that your reads use. A `read_many` caches a listing only if it follows a `Get` of the same node.
+    /// - A read that has no entry, and no listing that shows its node as missing. So [preload](Self::with_preload) the
+    ///   nodes that you need in an outage, and spell the cell as your reads do. A `read_many` caches a listing only if
+    ///   it follows a `Get` of the same node.
     /// - `fresh`, reads that leave a watch, and the reads of `retry_change`, locks, elections, groups, queues and barriers.
-    /// - A read whose own task has a write or `sync` pending in that cell. The writes of recipes, `retry_change` and bulk
-    ///   calls do not count, so an election can run beside your reads.
-    ///   But `TypedNode::set` and a guard's `multi` do.
+    /// - A read whose own task has a write or `sync` pending in that cell. The writes of recipes, `retry_change` and
+    ///   bulk calls do not block a fallback, so an election can run in the same task as your reads. `TypedNode::set`
+    ///   and a guard's `multi` do block it.
     ///
     /// Keep recipes outside the subtrees that you scan, because their attempts to write invalidate their nodes' entries.
     #[must_use]
@@ -123,16 +130,16 @@ impl CacheOptions {
         self
     }
 
-    /// Adds a subtree that is read in advance, and checked again after each half of the [ACL bound](Self::with_acl_bound).
+    /// Adds a subtree that is read in advance, and checked again twice per [ACL bound](Self::with_acl_bound).
     ///
     /// - **With [`with_max_stale`](Self::with_max_stale)**, the preload keeps the subtree for outages. It reads only
-    ///   nodes without a valid entry, so it sends nothing while nothing changes. However, **it does not notice a revoked
-    ///   ACL**, and an outage can serve such a node. Since ZooKeeper 3.8.4 and 3.9.2, it also misses a new child that is
-    ///   unreadable at first. While the cell replies, your read of an entry that is older than the ACL bound still goes
-    ///   to the servers.
-    /// - **Without it**, the preload keeps your reads in memory. It downloads the whole subtree for each check, by
-    ///   default every 2.5 s. That is about 5 MB a minute for 1,000 nodes of 100 bytes, so prefer a
-    ///   [view](crate::view) if you have many clients.
+    ///   nodes without a valid entry, so it sends nothing while nothing changes. However, **it does not notice a
+    ///   revoked ACL**, so a node that you may no longer read can be served during an outage. Since ZooKeeper 3.8.4 and
+    ///   3.9.2, it also misses a new child that is unreadable at first. While the cell replies, your read of an entry
+    ///   that is older than the ACL bound still goes to the servers.
+    /// - **Without it**, the preload keeps the entries fresh, so that your reads are served from memory. It downloads
+    ///   the whole subtree for each check, by default every 2.5 s, so prefer a [view](crate::view) if you have many
+    ///   clients.
     ///
     /// In both cases, each check retries the listed nodes that were evicted or that the session may not read. A reconnect
     /// or a `sync` makes it read the whole subtree.

@@ -35,8 +35,9 @@ use pool::{CellRoute, ConnCache};
 /// of another cell, a missing root or chroot is probably a mistake, so calls fail with
 /// [`NoCellRoot`](ErrorKind::NoCellRoot). A cell with the address `memory:` starts with its root.
 ///
-/// The check costs a healthy cell one request per session. If the root is deleted during a session, the nodes in it just
-/// look deleted, but the check is repeated before a helper creates the root again. Backups always check for themselves.
+/// Checking that the root exists costs one request per session. If the root is deleted during a session, its nodes just
+/// appear to be deleted, but the check is repeated before a helper would create the root again. Backups always make
+/// their own check.
 ///
 /// Each cell has at most one session, however its name is spelled. Replies, events and errors use the
 /// caller's spelling. Cells are dialled on first use, and a cell that is down does not delay the others.
@@ -62,15 +63,14 @@ use pool::{CellRoute, ConnCache};
 ///
 /// - If a cell is removed from the configuration, pending calls finish, except the unsent part of a long `read_many`.
 ///   Later calls get `UnknownCell`, watches report `SessionEnded`, and leases are lost.
-/// - A read-only session at a read server keeps the result of the earlier check of the root, so it can see a missing
-///   root as an empty cell.
+/// - A read-only session at a read server does not check the root again, so a missing root can look like an empty cell.
 /// - `/zk` and the root of a cell are shared, so they get the cell's `acl`. If that ACL is open, zkcells does not
-///   create them as the parents of a protected node. Set `acl`, or create the root first.
+///   create them as the parents of a private node. Set `acl`, or create the root first.
 /// - Unreachable cells delay a wildcard by one timeout in total. A long scan retries them once a timeout has passed,
 ///   and each retry can add another timeout.
-/// - A reload keeps the session if a changed password stays in the same file.
-/// - Certificates, keys and their password files are read only for each dial, so a reload checks only that they can be
-///   opened. It skips that check if one of the cell's current files is missing, too.
+/// - A reload keeps the session if a password has changed but is still read from the same file.
+/// - Certificates, keys and their password files are read at each dial rather than with the configuration, so a reload
+///   checks only that they can be opened. It skips that check if one of the cell's current files is missing, too.
 #[derive(Clone)]
 #[doc(alias = "NewMetaConn")]
 pub struct MetaConn(Arc<Router>);
@@ -112,8 +112,9 @@ impl MetaConn {
     /// passed. These can be older than earlier reads. Other reads fail, and so does `sync`. The gateway keeps a node
     /// cached only while some client watches it, as with `get_watch`.
     ///
-    /// A connection gets no stale nodes if the gateway gives it a dedicated session. It does that for credentials, bulk
-    /// reads, a `CachedConn`, and views, which include the `follow` of recipes.
+    /// A connection gets no stale nodes if the gateway gives it a dedicated session. The gateway does that for
+    /// connections that use credentials, bulk reads, a `CachedConn` or views. The `follow` methods of recipes use
+    /// views, too.
     ///
     /// | call | error |
     /// |---|---|
@@ -137,7 +138,7 @@ impl MetaConn {
     /// Uses any connection for the configured `cell`, in place of its address and credentials.
     ///
     /// `conn` gets paths as the cell's servers would: `/zk/nyc/app`, or `/app` below the cell's `root`. It stays
-    /// through reloads, and is closed with this tree. A test keeps a clone, to inject faults into one cell:
+    /// through reloads, and is closed with this tree. A test can keep a clone of `conn` to inject faults into one cell:
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -176,8 +177,9 @@ impl MetaConn {
     /// # Ok(()) }
     /// ```
     ///
-    /// A closed connection shows at once, and silent servers within two fifths of the session timeout. A cell without a
-    /// session is dialled only while a call waits for it, so keep a view or a PID node in each cell that the probe needs.
+    /// The state reflects a closed connection at once, and silent servers within two fifths of the session timeout. A
+    /// cell without a session is dialled only while a call waits for it, so keep a view or a PID node in each cell that
+    /// the probe needs.
     pub fn states(&self) -> BTreeMap<CellName, CellState> {
         self.0.cache.states()
     }

@@ -27,15 +27,16 @@ impl MetaConn {
     /// changed.
     ///
     /// If the local cell has changed, watches below `/zk/local` report `SessionEnded`, so views and caches move to the
-    /// new cell. The old cell keeps its session, unless ephemeral nodes or leases were taken through `/zk/local`:
-    /// their holders could no longer release them.
+    /// new cell. The old cell keeps its session, unless ephemeral nodes or leases were taken through `/zk/local`. In
+    /// that case the session is closed, because their holders could no longer release them.
     ///
-    /// If a name gets another cell, root or connection during a [`retry_change`](crate::ConnExt::retry_change) or an
-    /// update of a counter, typed node or register, the write is not sent. The call fails with `SessionExpired`, or with
-    /// `OutcomeUnknown` if it had lost a reply. [`remove_all`](crate::tree::remove_all) stops, too.
+    /// If a reload points a cell name to another cell, root or connection during a
+    /// [`retry_change`](crate::ConnExt::retry_change) or an update of a counter, typed node or register, the write is
+    /// not sent. The call fails with `SessionExpired`, or with `OutcomeUnknown` if it had lost a reply.
+    /// [`remove_all`](crate::tree::remove_all) stops, too.
     ///
-    /// Separate calls are routed separately. After your own `get`, a `set` can reach another node that happens to have
-    /// the same version, so use `retry_change`.
+    /// Your own `get` followed by a `set` has no such protection: after a reload between them, the `set` can reach
+    /// another node that happens to have the same version. Use `retry_change` instead.
     ///
     /// # Errors
     ///
@@ -90,7 +91,7 @@ impl MetaConn {
     /// is never read half-written. An invalid file changes nothing; it is logged once, and
     /// [`reload_error`](Self::reload_error) returns the error. A failed reload is retried every `period`.
     ///
-    /// Changes from before this call count, too, and so does a default file that is created later. An
+    /// It also picks up changes that were made before this call, and a default file that is created later. An
     /// [unreadable secret](crate::cells#unreadable-secrets) is retried every `period`, so its cell recovers by itself.
     ///
     /// # Errors

@@ -61,8 +61,8 @@ use shared_session::CellMembership;
 /// [`promises`](crate::promises) says what each fault does to reads, writes, watches and leases. The sections below
 /// add the details, and [`limits`](crate::limits) has the rare cases, including ClickHouse Keeper.
 ///
-/// Below a missing chroot, calls fail with `NoCellRoot`. Other ZooKeeper clients report missing nodes there, so that a
-/// barrier looks open.
+/// Below a missing chroot, calls fail with `NoCellRoot`. Other ZooKeeper clients just report that the nodes are
+/// missing, which makes a barrier look open.
 ///
 /// On Windows, its sockets lack `TCP_NODELAY`, so two concurrent requests may take two round trips.
 ///
@@ -82,19 +82,20 @@ use shared_session::CellMembership;
 /// its heap. With `"merge_reads": false`, only mirrors, backups, queue workers and short `read_many` calls still send
 /// them. If a server limits their size, the connection splits its reads to fit.
 ///
-/// `max_read_bytes` is the target for the replies to [bulk reads](crate::promises#load-on-servers) in flight. The default is
-/// 32 MiB, or 8 nodes of the size `max_request` if that is more. Scans use at most half of it, and at least one node is
-/// always read. Besides the chance that a sample misses large nodes, the target can be exceeded by:
+/// [Bulk reads](crate::promises#load-on-servers) aim to keep at most `max_read_bytes` of replies in flight. The default
+/// is 32 MiB, or 8 nodes of the size `max_request` if that is more. Scans use at most half of it, and at least one node
+/// is always read. The target can be exceeded by:
 ///
+/// - large nodes that the sample of node sizes has missed;
 /// - nodes that grow after their sizes were read;
 /// - lists of children with very long names, because a stat shows only their number;
-/// - ACLs, which count as small, however many entries they have;
+/// - ACLs, which are assumed to be small, however many entries they have;
 /// - lone reads, such as the first list of a wildcard, and the lists that restore child watches after a reconnect;
 /// - the read port of a gateway, which has its own limits;
 /// - a mirror's read of the nodes that have just changed, which is one request of about 8 MiB at most.
 ///
-/// The timeout of a scan starts again whenever replies arrive. A `Conn` of your own that does not forward a request
-/// unchanged to a `ZkConn` must be able to serve a whole level of a tree, of up to 32,768 nodes, in one `read_many`.
+/// The timeout of a scan starts again whenever replies arrive. If you implement a `Conn` that does not forward requests
+/// unchanged to a `ZkConn`, it must be able to serve a whole level of a tree, up to 32,768 nodes, in one `read_many`.
 ///
 /// # Choice of a server
 ///
@@ -116,16 +117,20 @@ use shared_session::CellMembership;
 /// - A client that sends no requests and has no lease also needs that long to notice a frozen server. Its watch events
 ///   are late until then.
 ///
-/// A silent address does not delay connections to the others. If it is the only address, it can cost a short lease,
-/// because each attempt to connect can wait for up to 16 s.
+/// A silent address does not delay connections to the others. If it is the only address, a lease with a short session
+/// timeout can be lost, because each attempt to connect can wait for up to 16 s.
 ///
 /// # Lost replies
 ///
-/// Other calls wait for the [check of a lost write](crate::promises#unknown-outcomes), which takes one or two round
-/// trips for each 32 operations of a `multi`. Writes that are lost together share their commit and their reads.
+/// When the reply to a write is lost, the connection reconnects and reads the affected nodes to [find out whether the
+/// write was applied](crate::promises#unknown-outcomes). Other calls wait for that check, which takes one or two round
+/// trips for each 32 operations of a `multi`. Writes that are lost together are checked together.
 ///
-/// A node is *unchanged* if it is no newer than something that the client had read from the same cell since its last
-/// reconnect. It is *old* if it was created by then.
+/// The table shows what the check can conclude. It uses two terms:
+///
+/// - A node is *unchanged* if it is no newer than something that the client had read from the same cell since its last
+///   reconnect.
+/// - A node is *old* if it had already been created at the time of that read.
 ///
 /// | write | known to be applied | known not to be applied |
 /// |---|---|---|
@@ -136,15 +141,19 @@ use shared_session::CellMembership;
 /// | `set_acl` | never | the old node still has the expected ACL version |
 /// | multi | one of its creates is known to be applied, and the results of the other operations can still be read | one of its operations is known not to be applied |
 ///
-/// To find a sequential node with its id in its data, the connection reads the siblings from the newest, 32 at a time.
-/// It gives up with `OutcomeUnknown` at a batch whose readable siblings are all old, so it can miss a node whose number
-/// has overflowed. The search for a recipe's ephemeral node does not stop there. Any other search also covers all
-/// siblings if none of them is readable and old, for example if the client had read nothing since its last reconnect,
-/// or its local session has ended. With thousands of siblings, a search can delay the session's other calls until the
-/// write's deadline. Every search holds all sibling names in memory.
+/// To find a sequential node whose id is in its data, the connection searches the siblings, newest first and 32 at a
+/// time:
 ///
-/// With local sessions, a frozen follower can still apply a write that is known not to be applied yet. So such a write
-/// is resent only in these cases:
+/// - It gives up with `OutcomeUnknown` at a batch whose readable siblings are all old, so it can miss a node whose
+///   sequence number has overflowed.
+/// - It reads all siblings if it is looking for a recipe's ephemeral node, or if no sibling is both readable and old.
+///   No sibling is old if, for example, the client had read nothing since its last reconnect, or its local session has
+///   ended.
+/// - It holds all sibling names in memory. With thousands of siblings, it can delay the session's other calls until the
+///   write's deadline.
+///
+/// If the servers have local sessions, a frozen follower can still apply a write after the check has found it
+/// unapplied. So an unapplied write is resent only in these cases:
 ///
 /// - It sets data or an ACL at an exact version.
 /// - It creates an ephemeral node, or needs one of its session, as `Grant::multi` does.

@@ -87,11 +87,11 @@ impl fmt::Debug for Entries {
 /// # Errors
 ///
 /// An error names a node that could not be read, and the stream continues after its subtree. **After `Closed`, or an
-/// error that [`is_unavailable`](crate::Error::is_unavailable), the rest of that cell is skipped**, not only the named node.
-/// Outside `/zk`, all nodes count as one cell.
+/// error that [`is_unavailable`](crate::Error::is_unavailable), the rest of that cell is skipped**, not only the named
+/// node. All nodes outside `/zk` are treated as one cell.
 ///
-/// `NoNode` is only reported for `path`. A node whose ACL changes while it is read is read again; `Contended` if that
-/// happens on every try.
+/// `NoNode` is only reported for `path`. If the ACL of a node changes while the scan reads it, the node is read again.
+/// If that happens on every try, the error is `Contended`.
 ///
 /// # Cancel safety
 ///

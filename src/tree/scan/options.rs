@@ -9,14 +9,14 @@ use crate::model::{Stat, ZkPath};
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct ScanOptions {
-    /// The deepest level; 0 is the first node alone. Default: no limit.
+    /// The deepest level to read; 0 is only the root of the subtree. Default: no limit.
     pub max_depth: Option<usize>,
     /// Whether ACLs are read, which takes one request for each node. Default: no.
     pub acl: bool,
     /// Whether the data of nodes is left out. Default: no.
     ///
-    /// The result can then include childless nodes that the session may not read: on servers before 3.8.4 and 3.9.2,
-    /// or with ACLs and the `ADMIN` permission.
+    /// The result can then include childless nodes that the session may not read. That happens on servers before 3.8.4
+    /// and 3.9.2, or if the scan reads ACLs and the session has the `ADMIN` permission.
     pub only_stats: bool,
     /// The most nodes that are read at once, for a caller that limits its rate. Default and maximum: 32,768.
     #[doc(hidden)] // The tools limit their rate with it. Rounds are not part of the API.
@@ -47,9 +47,9 @@ impl ScanOptions {
         self
     }
 
-    /// Leaves out `path` and its descendants. `path` is absolute, and not relative to the top of the scan.
+    /// Leaves out `path` and its descendants. `path` is absolute, not relative to the root of the scan.
     ///
-    /// If it is that top node or one of its ancestors, the scan is empty.
+    /// If `path` is the root of the scan or one of its ancestors, the scan is empty.
     #[must_use]
     pub fn with_excluded(mut self, path: ZkPath) -> Self {
         self.excluded.push(path);

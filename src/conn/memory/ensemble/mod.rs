@@ -118,7 +118,7 @@ impl MemoryEnsemble {
         self
     }
 
-    /// Limits a multi-read to so many `reads`, and to so many `bytes` of data and names. 0 means no limit.
+    /// Limits the number of `reads` in a multi-read, and the `bytes` of data and names in its reply. 0 means no limit.
     ///
     /// These are the properties `zookeeper.multiRead.maxOps` and `zookeeper.multiRead.maxResponseBytes`. By default, they
     /// are 1,000 and 64 MiB if the ensemble [simulates](Self::with_version) a version that has them.

@@ -156,10 +156,9 @@ impl MemoryConn {
     /// Applies the next matching request, loses its reply, and breaks the connection as
     /// [`cut`](Self::cut) does.
     ///
-    /// The call then behaves as with [`ZkConn`](crate::ZkConn): a read is repeated. For a write,
-    /// the outcome is resolved after the reconnect, or `OutcomeUnknown` if the nodes cannot tell.
-    /// `sync` and `lease` count as checks, as on the wire. Each call to this method affects one
-    /// request.
+    /// The call then behaves as with [`ZkConn`](crate::ZkConn): a read is repeated. For a write, the outcome is
+    /// resolved after the reconnect, or `OutcomeUnknown` if the nodes cannot tell. `sync` and `lease` match
+    /// `OpKind::Check`, because they are sent as checks. Each call to this method affects one request.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
