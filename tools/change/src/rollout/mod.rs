@@ -48,22 +48,6 @@
 //! The creates, sets and deletes of a cell are sent in transactions of up to 60 kB, whereas changes of ACLs and blind
 //! edits are sent alone. A [`Plan::transaction`] is always one request. Nothing is atomic across cells. Up to 16
 //! transactions are sent without waiting for a reply, but a delete always waits for the creates and sets before it.
-//!
-//! # Lost replies and new sessions
-//!
-//! After an unknown outcome, `zk rm -r --no-undo`, copies, syncs and plans continue, up to five times in a row without
-//! progress.
-//!
-//! - `zk rm -r --no-undo` stops if the root of its subtree is gone or was recreated.
-//! - Copies, syncs and plans fail with `OutcomeUnknown` if another client has changed the nodes. A delayed duplicate
-//!   request can leave a sequence counter too high.
-//! - A rename's deletes fail with `OutcomeUnknown` instead of continuing.
-//!
-//! `zk rm -r --no-undo`, copies, renames and plans fail with `WrongEnsemble` if a new session reaches a different
-//! ensemble, unless that ensemble was cloned from the same data directory.
-//!
-//! After any reconnect, a subtree copy also verifies one write from each `multi` that it sent, and fails if a restore
-//! has undone it. It does not verify ACLs, or nodes that are too large for a `multi`.
 
 mod acls;
 mod apply;

@@ -116,15 +116,9 @@ const LOGIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// # Details that the guide omits
 ///
-/// - The read port rejects `reconfig`. If a cell is down, a non-sequential create on that port fails like a read.
-/// - To notice changed ACLs, the gateway rereads at most 2,000 watched nodes a second.
-/// - A read-port client whose request has failed during an outage must reconnect when the cell recovers.
+/// - If a cell is down, a non-sequential create on the read port fails like a read.
 /// - `srvr` and `mntr` report the same states as `isro`, and `conf` lists the cell ports.
-/// - `/v1/cells` shows an empty `address` for a cell that the gateway refuses to serve.
-/// - Refused TLS handshakes are logged, except for connections that send nothing.
 /// - Pages of other sites cannot write with a browser's stored password.
-/// - At a server's `maxClientCnxns`, a gateway can free only its own connections for a session that resumes, even if
-///   another gateway has the same IP address.
 ///
 /// If a cell has several addresses, a cell port sends a `sync` through each server before it resumes a session. That
 /// check takes five round trips without TLS, and a temporary unauthenticated session on each server, so concurrent
