@@ -88,7 +88,7 @@ fn default_sessions() -> Vec<(Role, Limits)> {
         row(Role::LiveValue,        NONE,     1..=24,      1..=2_000),
         row(Role::MemberList,       NONE,     1..=24,      1..=2_000),
         row(Role::Preload,          NONE,     1..=17,      1..=1_200),
-        row(Role::RefreshedPreload, NONE,     1..=1_900,   4_000_000..=5_500_000),
+        row(Role::RefreshedPreload, NONE,     1..=400,     4_000_000..=5_500_000),
         row(Role::Mirror,           22..=26,  1..=4_100,   1..=700_000),
     ]
 }
