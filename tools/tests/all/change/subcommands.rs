@@ -983,7 +983,7 @@ async fn an_exclude_that_matches_nothing_stops_a_plan() {
         fleet.ok(&format!("zk {write}; zk backup /zk/b/copy -o written.zst"));
         for command in ["zk sync /zk/a/app /zk/b/copy", "zk restore before.zst /zk/b/copy"] {
             fleet.assert_all(&[
-                (&format!("{command} --exclude a/app/dir --yes"), 2, "relative to the top"),
+                (&format!("{command} --exclude a/app/dir --yes"), 2, "relative to the root"),
                 (&format!("{command} --exclude dir/leaves --yes"), 2, "zk touch"),
                 (&format!("{command} --exclude name --exclude dri --save p"), 2, "dri matches"),
                 (&format!("{command} --exclude dri --dry-run"), 3, "dri matches nothing"),

@@ -94,7 +94,7 @@ fn matches_nothing(text: &str, roots: &[ZkPath], subpath: &ZkPath) -> String {
     let meaning = display_name(below(roots.first().unwrap_or(&ZkPath::root()), subpath));
     let text = printable(text);
     format!(
-        "--exclude {text} matches nothing; excludes are relative to the top, so it means {meaning}"
+        "--exclude {text} matches nothing; excludes are relative to the root of the subtree, so it means {meaning}"
     )
 }
 
