@@ -284,6 +284,14 @@ mod tests {
         "Access over HTTP",
     ];
 
+    /// Returns the group of options with `heading` in `help`, including that heading.
+    fn block_of(help: &str, heading: &str) -> Option<String> {
+        let heading = format!("{heading}:\n");
+        let lines = help.split_once(&format!("\n\n{heading}"))?.1.lines();
+        let lines: Vec<_> = lines.take_while(|it| it.is_empty() || it.starts_with(' ')).collect();
+        Some(heading + lines.join("\n").trim_end())
+    }
+
     /// `BLESS=1` rewrites the page.
     #[test]
     fn the_reference_is_the_help() {
@@ -303,10 +311,10 @@ mod tests {
                     let mut own = text.rsplit_once("\n\n").unwrap().0.to_owned();
                     let mut links = Vec::new();
                     for (heading, first) in &mut shared {
-                        let block =
-                            own.split("\n\n").find(|it| it.starts_with(&format!("{heading}:")));
-                        if let Some(block) = block.map(String::from)
-                            && *first.get_or_insert(block.clone()) == block
+                        // A long help has the same words in another layout.
+                        if let Some(block) = block_of(&own, heading)
+                            && (first.get_or_insert(block.clone()).split_whitespace())
+                                .eq(block.split_whitespace())
                         {
                             own = own.replace(&format!("\n\n{block}"), "");
                             links.push(format!(
@@ -330,6 +338,7 @@ mod tests {
                 block.split_once('\n').unwrap().1
             );
         }
+        assert_eq!(page.matches("  --target-tls-key <").count(), 1);
         let page: String = page.lines().map(|line| line.trim_end().to_string() + "\n").collect();
         let file = Path::new(env!("ZKCELLS_REPOSITORY")).join("etc/docs/reference.md");
         if std::env::var_os("BLESS").is_some() {
