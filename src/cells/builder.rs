@@ -105,9 +105,9 @@ impl CellsBuilder {
 
     /// Sets the address of the cell `global`. Its other settings in the file still apply.
     ///
-    /// [`build`](Self::build) fails if the local cell has no `<cell>-global` key, while the key of another site, such
-    /// as `sjc-global`, has `tls`, `auth`, `acl` or `root`. The connection would otherwise silently lack those
-    /// settings.
+    /// [`build`](Self::build) fails if the file has neither `global` nor the local cell's `<cell>-global`, while the
+    /// key of another site, such as `sjc-global`, has `tls`, `auth`, `acl` or `root`. The connection would otherwise
+    /// silently lack those settings.
     pub fn global_addrs(mut self, addrs: impl Into<String>) -> Self {
         self.global_addrs = Some(addrs.into());
         self

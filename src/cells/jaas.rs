@@ -59,9 +59,9 @@ impl Auth {
     /// A `digest` or `sasl` secret is also rejected if it has any of these mistakes, because the server would see a
     /// different identity:
     ///
-    /// - another newline, or a control character;
+    /// - another newline, or a control or invisible character;
     /// - a space around the user or the password;
-    /// - a leading quote or `digest:`.
+    /// - a leading quote or `#`, or a leading scheme such as `digest:`.
     pub fn from_file(scheme: &str, file: impl AsRef<Path>) -> Result<Auth> {
         let file = file.as_ref();
         Auth::read(scheme, file).map_err(|why| {

@@ -82,7 +82,7 @@ impl ChangeOptions {
     ///
     /// # Limits
     ///
-    /// - The outcome is still unknown if no server is reachable for a minute, or by the
+    /// - The outcome can still be unknown if no server is reachable for a minute, or by the
     ///   [deadline](crate::Call::within).
     /// - It can also be unknown if the node cannot have a receipt, because it is ephemeral or its ACL denies `CREATE`.
     /// - If another client deletes the node together with its receipt during the call, the change can be applied again.

@@ -266,8 +266,8 @@ impl SessionOptions {
     /// process that sends the older form instead, whose [reply](crate::MultiReply::Created) has no stat. It accepts no
     /// connections from other processes.
     ///
-    /// Sessions use a tunnel even without this option. But if a sandbox forbids it, they then connect directly, and
-    /// only a `multi` that creates a node fails, with `Unsupported`. Has no effect in memory.
+    /// Sessions use a tunnel even without this option. But if a sandbox forbids it, they then connect directly, and a
+    /// `multi` that creates a node fails with `Unsupported`. Has no effect in memory.
     ///
     /// ```
     /// let options = zkcells::SessionOptions::default().with_tunnel();

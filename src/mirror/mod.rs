@@ -14,8 +14,8 @@
 //! # What a copy shows
 //!
 //! - **States of the source, not each write.** A mirror works in *rounds*. Each round reads the changed nodes as they
-//!   were at one zxid, and normally writes them to the copy in one `multi`. No node goes back in time, unless the
-//!   source does.
+//!   were at one zxid, and normally writes them to the copy atomically, in one `multi`. No node goes back in time,
+//!   unless the source does.
 //! - **Names and data.** Versions, sequence counters and quotas are not copied, and ephemeral nodes are copied only [on
 //!   request](MirrorOptions). All copied nodes are persistent. A node that is deleted and created again appears as an
 //!   update.

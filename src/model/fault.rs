@@ -22,11 +22,11 @@ pub enum OpKind {
     SetAcl,
     /// A `multi` with at least one write.
     Multi,
-    /// A `multi` of checks only, which commits without a change.
+    /// A `multi` of checks only, which commits without a change. This crate sends `sync` and `lease` that way.
     Check,
     /// Any write: all of the above except [`Check`](OpKind::Check).
     Write,
-    /// Any read, with or without a watch, `sync` and multi-reads included.
+    /// Any read, with or without a watch, including multi-reads and the plain `sync` request of ZooKeeper.
     Read,
     /// Sets, checks, removes or restores watches. Reads that leave a watch do not match.
     Watch,

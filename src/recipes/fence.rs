@@ -107,7 +107,8 @@ impl FencedRegister {
     ///
     /// # Errors
     ///
-    /// - `StaleToken` if the holder of `token` has lost the lock. The error shows both tokens.
+    /// - `StaleToken` if the write of a newer token has fenced off `token`, which means that its holder has lost the
+    ///   lock. The error shows both tokens.
     /// - `BadArguments` for a token of another cell.
     /// - `BadData` if the node holds something other than a register.
     /// - `OutcomeUnknown` if the reply was lost, and either another write came after it or the node could not be read

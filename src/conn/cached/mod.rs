@@ -71,7 +71,7 @@ const MAX_UNWATCHED_READS: usize = 1000;
 /// # Ok(()) }
 /// ```
 ///
-/// As long as a cell is reachable, a read never overtakes an earlier write or [`sync`](crate::ConnExt::sync): all reads
+/// As long as a cell replies, a read never overtakes an earlier write or [`sync`](crate::ConnExt::sync): all reads
 /// of that cell go to the servers until you have awaited the earlier call. After you call `sync`, the next read of each
 /// node in the cell goes to the servers, too. The syncs that recipes and helpers send do not have that effect.
 ///

@@ -35,9 +35,9 @@ use pool::{CellRoute, ConnCache};
 /// of another cell, a missing root or chroot is probably a mistake, so calls fail with
 /// [`NoCellRoot`](ErrorKind::NoCellRoot). A cell with the address `memory:` starts with its root.
 ///
-/// Checking that the root exists costs one request per session. If the root is deleted during a session, its nodes just
-/// appear to be deleted, but the check is repeated before a helper would create the root again. Backups always make
-/// their own check.
+/// In a healthy cell, checking that the root exists costs one request per session. If the root is deleted during a
+/// session, its nodes just appear to be deleted, but the check is repeated before a helper would create the root again.
+/// Backups always make their own check.
 ///
 /// Each cell has at most one session, however its name is spelled. Replies, events and errors use the
 /// caller's spelling. Cells are dialled on first use, and a cell that is down does not delay the others.

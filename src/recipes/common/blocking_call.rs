@@ -48,9 +48,9 @@ const DEADLINE_GRACE: Duration = Duration::from_millis(100);
 /// [`PidPolicy::Fail`](crate::recipes::PidPolicy::Fail). A method such as
 /// [`Lock::try_acquire`](crate::recipes::Lock::try_acquire) returns `None` instead.
 ///
-/// A follower can lag, and show a holder that has already released. So before a call gives up, it confirms the result
-/// with a [`sync`](crate::ConnExt::sync) and a second read, unless it has just written. Each `sync` is a commit of the
-/// whole ensemble, so if you have many clients, let them wait instead of polling.
+/// A follower can lag, and show a holder that has already released. So before one of these calls gives up, it confirms
+/// the result with a [`sync`](crate::ConnExt::sync) and a second read, unless it has just written. Each `sync` is a
+/// commit of the whole ensemble, so if you have many clients, let them wait instead of polling.
 ///
 /// These calls do not wait for an outage to end, so they can also fail with these errors:
 ///

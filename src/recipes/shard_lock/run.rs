@@ -42,7 +42,8 @@ impl ShardLock {
     /// write with [`Grant::multi`](crate::recipes::Grant::multi), or pass on
     /// [`Grant::token`](crate::recipes::Grant::token).
     ///
-    /// So the work can see a row more than once, and must record which rows are done.
+    /// So the work gets each row until that row is done, and gets some rows more than once. It must therefore record
+    /// which rows are done.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -95,8 +96,9 @@ impl ShardLock {
     /// # Errors
     ///
     /// - An error of the work ends the run without an ack, as in [`Election::run`](crate::recipes::Election::run).
-    /// - Permanent errors, such as `NoAuth`, end the run. If a holder cannot check for a reshard, it releases its range
-    ///   first. For example, a foreign child of the path ends each worker with `BadArguments` at the next reshard.
+    /// - Permanent errors, such as `NoAuth`, end the run. That includes an error that keeps a holder from checking for
+    ///   a reshard, in which case the range is released first. A foreign child of the path ends each worker with
+    ///   `BadArguments` at the next reshard.
     /// - `SessionExpired` if the connection is bound to a session that has ended.
     ///
     /// After a transient error of its own, the run pauses and acquires again. Once it has held a range, it also keeps
