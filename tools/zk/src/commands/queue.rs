@@ -140,8 +140,8 @@ Example:
   zk queue requeue --all /zk/nyc/jobs/resize
 
 Each item gets a new name and a fresh count of attempts, and goes behind the other items
-of its priority. zk prints the nodes that it has requeued. To discard an item instead,
-delete its node with zk rm.")]
+of its priority. zk prints the old path of each requeued item. To discard an item
+instead, delete its node with zk rm.")]
 #[command(group = clap::ArgGroup::new("selection").args(["items", "all"]).required(true))]
 #[command(override_usage = "zk queue requeue [OPTIONS] <PATH> <ITEM...|--all>")]
 pub(crate) struct RequeueArgs {

@@ -37,7 +37,7 @@ const SHOW_HINT: &str = "--show PATH prints the old data or ACL of a node";
 const ORIGINALS_NOTE: &str =
     "the copies stay, and nodes that were consumed since the move may return";
 const COPY_GONE_NOTE: &str = "some copies are gone, so this restores nodes that were consumed or deleted since the move; zk mv would move only the present nodes back";
-const REPEAT_NOTE: &str = "a rollback has run before; this also reverts any later run of the change, and restores nodes that were consumed since";
+const REPEAT_NOTE: &str = "a rollback was started before, so this may also revert a later run of the change, or restore nodes that were consumed since";
 
 /// The arguments of `zk undo`.
 #[derive(Debug, clap::Args)]

@@ -101,7 +101,7 @@ impl NewArchive<'_> {
         {
             context.count_difference();
             print_message(format!(
-                "{}: {loss}, perhaps after a wipe; restore the existing file, or move it away if it is no longer needed",
+                "{}: {loss}, perhaps after a wipe; restore the existing file if you still need to, and then move it away",
                 display_name(path)
             ));
         }
