@@ -110,13 +110,14 @@ pub(crate) struct CpArgs {
     /// A node or a file, or - for standard output
     pub(super) destination: String,
     #[command(flatten)]
-    sides: SideOptions,
-    #[command(flatten)]
     json_check: JsonArgs,
     #[command(flatten)]
     new_acl: NewAclArgs,
     #[command(flatten)]
     plan: PlanArgs,
+    // Last, because its heading also applies to the options after it.
+    #[command(flatten)]
+    sides: SideOptions,
 }
 
 impl CpArgs {

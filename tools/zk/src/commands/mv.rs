@@ -85,11 +85,12 @@ pub(crate) struct MvArgs {
     /// A node or zk://HOST:PORT/PATH
     pub(super) destination: String,
     #[command(flatten)]
-    sides: SideOptions,
-    #[command(flatten)]
     new_acl: NewAclArgs,
     #[command(flatten)]
     plan: PlanArgs,
+    // Last, because its heading also applies to the options after it.
+    #[command(flatten)]
+    sides: SideOptions,
 }
 
 impl MvArgs {
