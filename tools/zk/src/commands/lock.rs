@@ -43,8 +43,8 @@ zk forwards the signals that it receives:
   HUP, INT          to the command and all its descendants
   QUIT, USR1, USR2  to the command
 After TERM, HUP or INT, zk sends KILL when --kill-after has passed. The command can use
-the terminal, and may continue after Ctrl-C. Ctrl-Z also stops zk, so the lock is lost
-unless you resume it soon.
+the terminal. It may continue after Ctrl-C, which causes no KILL while the command runs.
+Ctrl-Z also stops zk, so the lock is lost unless you resume it soon.
 
 With --once-per, zk skips the command if it was already started in this period, by the
 servers' clock. A run may start up to a tenth of the period early, so the clocks of hourly
@@ -66,9 +66,9 @@ library are then guaranteed to wait for zk.
   Vitess   current versions need --names vitess-topo, and a PATH that ends in /locks and
            whose parent exists
 Without --names, the locks and elections of Kazoo and Curator wait for zk, but their
-semaphores, such as InterProcessSemaphoreMutex, do not. zk does not wait for them: it fails
-if their lock node, or any other ephemeral child whose name ends in ten digits, is ahead
-in the queue. The error says which --names to use.
+semaphores, such as InterProcessSemaphoreMutex, do not. If one of those locks or elections,
+or any other ephemeral child whose name ends in ten digits, is ahead in the queue, zk fails
+instead of waiting. The error says which --names to use.
 
 Limits:
   - A process keeps running without the lock if zk may not signal it, or if both zk and

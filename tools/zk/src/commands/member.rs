@@ -32,7 +32,7 @@ const DEFAULT_WAIT: Duration = Duration::from_secs(300);
 pub(crate) enum MemberCommand {
     /// Reserve a member for a stop, if the others can spare it
     #[command(after_help = "\
-Exits with 0, and reserves the member, if all other voters are caught up and voting, and no
+Exits with 0, and reserves the member, only if all other voters are caught up and voting, and no
 member is reserved yet. Every further can-stop then fails, until \"zk member wait\" or
 \"zk member release\" clears the reservation. Exits with 5 if the member cannot be spared.
 To keep trying, pass --timeout.
