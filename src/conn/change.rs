@@ -569,7 +569,7 @@ mod tests {
         assert!(start.elapsed() < Duration::from_secs(4));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_node_that_changes_on_every_try_is_contended() {
         let conn = MemoryConn::new();
         conn.create("/n", "old", Mode::Persistent).await.unwrap();

@@ -357,7 +357,7 @@ async fn another(conn: &ZkConn, id: i64) -> Result<Session, Error> {
 #[tokio::test]
 async fn a_dropped_ensemble_stops_its_servers() {
     let ensemble = Ensemble::start(1).await.unwrap();
-    assert_eq!(ensemble.leader().await, Some(1));
+    assert_eq!(ensemble.until_one_leads().await, 1);
     let addr = ensemble.addrs();
     ensemble.stop(1);
     drop(ensemble);

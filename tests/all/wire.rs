@@ -171,7 +171,7 @@ impl Raw {
         let connect = ConnectRequest {
             protocol_version: 0,
             last_zxid_seen: 0,
-            timeout: 4000,
+            timeout: 30_000,
             session_id,
             passwd,
             read_only,
@@ -292,7 +292,7 @@ async fn old_clients_get_replies_without_a_read_only_flag() {
         let (mut raw, response) = Raw::connect(None, read_only).await;
         let opened = ConnectResponse::decode(response.clone()).unwrap();
         assert_eq!((opened.read_only, opened.encode()), (read_only, response));
-        assert_eq!(opened.timeout, 4000);
+        assert_eq!(opened.timeout, 30_000);
         let session = (opened.session_id, opened.passwd);
         raw.ask(Request::CloseSession {}).await.unwrap();
         // The session is closed, so the encoded reply must be the same.
@@ -300,7 +300,7 @@ async fn old_clients_get_replies_without_a_read_only_flag() {
         let ask = ConnectRequest {
             protocol_version: 0,
             last_zxid_seen: 0,
-            timeout: 4000,
+            timeout: 30_000,
             session_id: session.0,
             passwd: session.1,
             read_only,

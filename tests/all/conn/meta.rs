@@ -225,8 +225,8 @@ async fn a_slow_dial_delays_neither_close_nor_other_cells() {
 async fn read_many_returns_the_nodes_of_reachable_cells() {
     let cells = Cells::builder().cell("nyc", "memory:").cell("sjc", "127.0.0.1:1");
     let conn = MetaConn::new(cells.local_cell("nyc").build().unwrap());
-    let conn = ScopedConn::new(conn).with_timeout(Duration::from_millis(1500));
     conn.create("/zk/nyc/a", "1", Mode::Persistent).await.unwrap();
+    let conn = ScopedConn::new(conn).with_timeout(Duration::from_millis(1500));
     let reads = ["/zk/sjc/a", "/zk/nyc/a", "/zk/nowhere/a", "/zk/local/a", "/zk/sjc/b", "/zk"];
     let start = Instant::now();
     let found = conn.read_many(reads.map(|at| Read::Get(path(at)))).await.unwrap();

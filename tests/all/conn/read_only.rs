@@ -13,6 +13,7 @@ use zkcells::{
 use crate::support::read_only::{
     LOCAL_SESSIONS, read_only_allowed, read_only_ensemble, until_error, until_read_only,
 };
+use crate::support::servers::ask;
 use crate::support::{soon, until};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -61,7 +62,7 @@ async fn a_read_only_session_reads_proves_nothing_and_leaves_for_a_quorum() {
     until("the new data", || async { cached.get("/a").await.is_ok_and(|node| node.data == "new") })
         .await;
     drop(lock.acquire().await.unwrap());
-    assert_eq!(ensemble.ask(1, "isro").await.as_deref(), Some("ro"));
+    assert_eq!(soon("the mode", ask(ensemble.addr(1), "isro")).await, "ro");
 
     // The only server of this connection closes it when it joins the quorum.
     assert_eq!(earlier.get("/a").await.unwrap().data, "old");

@@ -36,7 +36,16 @@ async fn seventy_cells_by_chroot_use_one_connection() {
     for name in &names {
         assert_eq!(conn.get(format!("/zk/{name}/brokers/1")).await.unwrap().data, *name);
     }
-    assert_eq!(servers.connected(1).await.len(), 1);
+    // A late reply looks like no connection.
+    let connected = soon("the connections", async {
+        loop {
+            let connected = servers.connected(1).await;
+            if !connected.is_empty() {
+                break connected;
+            }
+        }
+    });
+    assert_eq!(connected.await.len(), 1);
     conn.close().await.unwrap();
     soon("the end of the session", async { while !servers.connected(1).await.is_empty() {} }).await;
 }

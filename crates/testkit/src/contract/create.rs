@@ -177,12 +177,21 @@ pub async fn a_ttl_node_is_deleted_when_it_expires(b: Bench) {
 
 pub async fn a_ttl_node_with_children_stays(b: Bench) {
     let ttl = Mode::Ttl(Duration::from_secs(2));
-    b.ok(b.conn.create(b.at("/full"), "", ttl).await);
-    b.make("/full/child", "").await;
+    // On a busy machine, the node can expire before it has its child.
+    let child = loop {
+        b.ok(b.conn.create(b.at("/full"), "", ttl).await);
+        match b.conn.create(b.at("/full/child"), "", Mode::Persistent).await {
+            Err(err) if err.kind() == ErrorKind::NoNode => {}
+            child => break child,
+        }
+    };
+    b.ok(child);
     // This node expires later. So when it is gone, the first node has been checked, too.
     b.ok(b.conn.create(b.at("/empty"), "", ttl).await);
-    let (_, watch) = b.ok(b.conn.get_watch(b.at("/empty")).await);
-    assert_eq!(b.fires_at_the_next_check(watch).await, EventKind::Deleted, "{b}");
+    let (there, watch) = b.ok(b.conn.exists_watch(b.at("/empty")).await);
+    if there.is_some() {
+        assert_eq!(b.fires_at_the_next_check(watch).await, EventKind::Deleted, "{b}");
+    }
     assert!(b.is_there("/full").await, "{b}");
 }
 

@@ -495,7 +495,7 @@ mod tests {
         assert_eq!((conn.fault_counts().cut, conn.fault_counts().delayed), (1, 2));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_reply_after_the_deadline_is_ignored() {
         let (conn, rival) = with_node("/a").await;
         conn.delay(MINUTE);

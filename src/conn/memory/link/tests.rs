@@ -37,7 +37,7 @@ async fn a_lost_connection_keeps_calls_until_their_deadlines() {
     assert_eq!(rival.exists("/a").await.unwrap(), None);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_call_past_its_deadline_is_not_executed_later() {
     let (conn, rival) = two();
     conn.lose_connection();

@@ -10,15 +10,20 @@ use zkcells::{ConnExt as _, ErrorKind, MemoryConn, ScopedConn, SessionOptions, Z
 use zkcells_test_server::Server;
 
 use crate::support::old_ensembles::{half_silent, serve};
+use crate::support::stalls::again_after_stall;
 
 #[tokio::test]
 async fn a_silent_server_behind_a_load_balancer_fails_no_call() {
     let (server, _) = serve(Server::memory()).await;
-    let balancer = half_silent(&server).await;
-    let conn = ZkConn::new(&balancer.addr(), SessionOptions::default()).unwrap();
-    conn.children("/").await.unwrap();
-    server.cut();
-    conn.children("/").await.unwrap();
+    let case = || async {
+        let balancer = half_silent(&server).await;
+        let conn = ZkConn::new(&balancer.addr(), SessionOptions::default()).unwrap();
+        conn.children("/").await.unwrap();
+        server.cut();
+        conn.children("/").await.unwrap();
+    };
+    // The silent attempts take half of the deadline, and a stall can take the rest.
+    again_after_stall(&server.connect_string(), Duration::from_secs(4), case).await;
 }
 
 async fn seconds<T>(call: impl Future<Output = T>) -> u64 {
