@@ -301,7 +301,7 @@ mod tests {
         assert!(conn.exists(&path).await.unwrap().is_some(), "another client's node was removed");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_refused_or_late_acquire_leaves_no_node() {
         let ensemble = MemoryEnsemble::new();
         let (conn, first) = lock(&ensemble);
@@ -351,7 +351,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn names_continue_after_the_last_number() {
         let ensemble = MemoryEnsemble::new();
         let (conn, lock) = lock(&ensemble);

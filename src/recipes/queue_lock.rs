@@ -494,7 +494,7 @@ mod tests {
         held.release().await;
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_node_of_another_session_gives_a_turn_and_no_guard() {
         let ensemble = MemoryEnsemble::new();
         let conn = queue(&ensemble).await;

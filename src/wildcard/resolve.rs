@@ -839,9 +839,7 @@ mod tests {
         assert_eq!(found[..3], expected);
         assert_eq!(found[3..], ["/zk/local/vt/1", "/zk/local/vt/2", "/zk/nj/vt/3"]);
 
-        let short =
-            crate::ScopedConn::new(conn).with_timeout(std::time::Duration::from_millis(500));
-        let found = resolve_all(&short, ["/zk/*/vt/*", "/zk/unknown/*", "/foo/*"]).await.unwrap();
+        let found = resolve_all(&conn, ["/zk/*/vt/*", "/zk/unknown/*", "/foo/*"]).await.unwrap();
         assert_eq!(found.found, expected);
         let failed: Vec<_> = found
             .failed

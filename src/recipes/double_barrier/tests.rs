@@ -23,7 +23,7 @@ async fn bad_arguments_are_refused_before_any_write() {
 }
 
 /// A counted member leaves before the transaction that creates `ready`.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_departed_member_does_not_count() {
     let ensemble = MemoryEnsemble::new();
     let member = ensemble.connect();
@@ -50,7 +50,7 @@ async fn a_departed_member_does_not_count() {
 
 /// During an earlier round, a newcomer is about to delete its node. Before that, the round ends, and the next
 /// one begins and counts that node.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_member_counted_while_it_steps_back_is_inside() {
     let ensemble = MemoryEnsemble::new();
     let other = ensemble.connect();

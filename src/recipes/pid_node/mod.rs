@@ -323,7 +323,7 @@ mod tests {
         tokio::time::timeout(Duration::from_secs(30), reached).await.unwrap();
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn the_node_of_another_process_is_left_alone() {
         let ensemble = MemoryEnsemble::new();
         let (conn, first) = node(&ensemble, "one");

@@ -206,7 +206,7 @@ impl Rig {
 
 #[tokio::test]
 async fn a_deletion_whose_event_is_lost_is_noticed() {
-    let rig = Rig::new(SECOND * 4).await;
+    let rig = Rig::new(SECOND * 8).await;
     let guard = rig.node.hold().await.unwrap();
     let token = guard.token();
     rig.until_watched().await;
@@ -216,7 +216,7 @@ async fn a_deletion_whose_event_is_lost_is_noticed() {
 
 #[tokio::test]
 async fn a_replacement_whose_event_is_lost_is_noticed() {
-    let rig = Rig::new(SECOND * 4).await;
+    let rig = Rig::new(SECOND * 8).await;
     let guard = rig.node.hold().await.unwrap();
     rig.until_watched().await;
     rig.replace_node().await;

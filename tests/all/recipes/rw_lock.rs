@@ -495,7 +495,7 @@ async fn writers_never_overlap() {
     assert_eq!(inside.load(Ordering::SeqCst), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_timeout_names_a_persistent_node_that_blocks_the_lock() {
     let conn = Arc::new(MemoryConn::new());
     conn.create("/lock", "", Mode::Persistent).await.unwrap();

@@ -250,7 +250,7 @@ async fn a_new_limit_reaches_the_waiters_behind_a_frozen_one() {
     assert_refused(soon("the refusal", large).await.unwrap(), "limit of 2");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_try_waits_briefly_for_the_mutex_of_another_layout() {
     for (layout, mutex) in [(Curator, "/s/locks"), (Kazoo, "/s-__lock__")] {
         let conn = session(&MemoryEnsemble::new());

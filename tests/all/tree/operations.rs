@@ -1,10 +1,8 @@
 //! Subtrees, changes and wildcards on real servers, with concurrent clients.
 
-use std::time::Duration;
-
 use zkcells::{
-    Acl, Cells, ConnExt as _, CreateOptions, Error, ErrorKind, MetaConn, Mode, Perms, ScopedConn,
-    Version, ZkPath, tree, wildcard,
+    Acl, Cells, ConnExt as _, CreateOptions, Error, ErrorKind, MetaConn, Mode, Perms, Version,
+    ZkPath, tree, wildcard,
 };
 use zkcells_testkit::cells::{AGED_ROOT, LocalCells, fresh_root};
 
@@ -140,14 +138,13 @@ async fn a_wildcard_reports_unreachable_cells() {
         let path = format!("/zk/{}", path.replace("{}", &root));
         tree::create_all(&conn, path, "", Mode::Persistent).await.unwrap();
     }
-    let short = ScopedConn::new(conn).with_timeout(Duration::from_secs(3));
-    let found = wildcard::resolve(&short, format!("/zk/*/{root}/[a-d]/x")).await.unwrap();
+    let found = wildcard::resolve(&conn, format!("/zk/*/{root}/[a-d]/x")).await.unwrap();
     let expected = ["nyc/{}/a/x", "nyc/{}/b/x", "sjc/{}/c/x"];
     let spelled = |path: &str| ZkPath::new(format!("/zk/{}", path.replace("{}", &root))).unwrap();
     assert_eq!(found.found, expected.map(spelled));
     assert_eq!(found.failed.len(), 1);
     assert_eq!(found.failed[0].prefix, "/zk/down");
     for cell in ["nyc", "sjc"] {
-        tree::remove_all(&short, format!("/zk/{cell}/{root}")).await.unwrap();
+        tree::remove_all(&conn, format!("/zk/{cell}/{root}")).await.unwrap();
     }
 }

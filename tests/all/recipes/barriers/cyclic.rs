@@ -124,8 +124,22 @@ async fn a_timeout_breaks_the_barrier_until_a_reset(b: Backend) {
     let path = b.at("phase");
     let theirs = arrived(&barrier(&b.conn().await, &path, 3), &conn, &path, 1).await;
     let ours = barrier(&conn, &path, 3);
-    // The party must arrive in this time, also on a busy machine.
-    let err = ours.wait().within(Duration::from_secs(2)).await.unwrap_err();
+    let version = async || {
+        conn.sync(&path).await.unwrap();
+        conn.get(&path).await.unwrap().stat.version
+    };
+    let before = version().await;
+    // On a busy machine, the limit can pass before the party has written its arrival.
+    let arrives = async {
+        loop {
+            let err = ours.wait().within(Duration::from_secs(2)).await.unwrap_err();
+            if version().await != before {
+                break err;
+            }
+            assert!(matches!(err.kind(), ErrorKind::Timeout | ErrorKind::NotSent), "{err}");
+        }
+    };
+    let err = soon("the arrival", arrives).await;
     assert_eq!((err.kind(), err.op()), (ErrorKind::Timeout, "wait"));
     let why = broken(theirs).await;
     assert!(why.contains("gave up") && why.contains(&std::process::id().to_string()), "{why}");
@@ -433,7 +447,7 @@ async fn a_lost_reply_does_not_hide_the_opening() {
 }
 
 /// A wait is dropped after each number of polls. The other party passes or gets an error.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_wait_dropped_at_any_await_blocks_no_other_party() {
     for tolerant in [false, true] {
         let mut opened = 0;

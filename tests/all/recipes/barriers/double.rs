@@ -95,10 +95,18 @@ async fn a_cancelled_enter_has_not_entered(b: Backend) {
     let two = party(&conn, &path, "b", 3);
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let one = spawned(async move { one.enter().until(async { drop(stopped.await) }).await });
-    // The party must count the others in this time, also on a busy machine.
-    let err = two.enter().within(Duration::from_secs(2)).await.unwrap_err();
-    assert_eq!(err.kind(), ErrorKind::Timeout);
-    assert!(err.to_string().contains(" of 3 parties had arrived"), "{err}");
+    // On a busy machine, the limit can pass before the party has counted the others.
+    let counts = async {
+        loop {
+            let err = two.enter().within(Duration::from_secs(2)).await.unwrap_err();
+            if err.to_string().contains(" of 3 parties had arrived") {
+                break err;
+            }
+            assert!(matches!(err.kind(), ErrorKind::Timeout | ErrorKind::NotSent), "{err}");
+            until_children(&conn, &path, |names| names.iter().all(|name| name != "b")).await;
+        }
+    };
+    assert_eq!(soon("an error that counts the parties", counts).await.kind(), ErrorKind::Timeout);
     stop.send(()).unwrap();
     assert_eq!(end("the cancelled one", one).await.unwrap_err(), ErrorKind::Cancelled);
     until_children(&conn, &path, <[String]>::is_empty).await;

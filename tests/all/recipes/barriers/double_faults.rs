@@ -207,6 +207,8 @@ async fn a_party_dropped_at_any_await_leaves_no_node() {
             };
             soon(&format!("the end of the node after {polls} polls"), gone).await;
             drop(theirs.await);
+            // A party waits only one second for the deletion of its last node.
+            until_children(&*other, "/step", |names| names.iter().all(|name| name != "b")).await;
             // The next parties can enter.
             let next = ["a", "b"].map(|id| DoubleBarrier::new(other.clone(), "/step", id, 2));
             let next = futures::future::join(next[0].enter(), next[1].enter());
@@ -226,7 +228,7 @@ async fn a_party_dropped_at_any_await_leaves_no_node() {
 }
 
 /// The node of the dropped attempt may still exist when the next one starts.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_party_can_enter_again_right_after_a_drop() {
     let ensemble = MemoryEnsemble::new();
     let conn = connect(&ensemble, MINUTE);

@@ -115,7 +115,7 @@ async fn an_exit_of_unknown_outcome_ends_with_the_session() {
 }
 
 /// The party waits in a second session, and is cancelled while no server can be reached.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_tolerant_party_cancelled_in_a_later_session_does_not_count() {
     let ensemble = MemoryEnsemble::new();
     let conn = connect(&ensemble, MINUTE);

@@ -107,7 +107,7 @@ async fn a_wait_can_be_limited(b: Backend) {
     assert_eq!(err.kind(), ErrorKind::Cancelled);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_set_with_a_lost_reply_is_recognized() {
     let ensemble = MemoryEnsemble::new();
     let conn = connect(&ensemble, MINUTE);
@@ -250,7 +250,7 @@ async fn a_wait_of_zero_reads_once() {
 }
 
 /// The outcome cannot be resolved, so the error reports that it is unknown.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_unset_may_have_an_unknown_outcome() {
     let conn = connect(&MemoryEnsemble::new(), MINUTE);
     let hasty = ScopedConn::new(conn.clone()).with_timeout(Duration::from_millis(100));
@@ -351,7 +351,7 @@ async fn a_wait_fails_if_no_server_was_ever_reached() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_wait_survives_an_unreachable_cell() {
     let ensemble = MemoryEnsemble::new();
     let conn = connect(&ensemble, MINUTE);
@@ -385,7 +385,7 @@ async fn a_wait_survives_an_unreachable_cell() {
     assert_eq!(end("the opening", waiting).await, Ok(()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_timeout_reports_the_last_known_state() {
     let ensemble = MemoryEnsemble::new();
     let timeout = Duration::from_millis(200);
