@@ -349,7 +349,7 @@ async fn a_kept_edit_never_takes_other_fields_to_another_cell() {
             "another client",
             1,
         ),
-        ("zk --config dead.json --timeout 3s edit '/zk/*/app/n' -y --partial $hint", 3, "1 set", 2),
+        ("ZK_TIMEOUT= zk --config dead.json edit '/zk/*/app/n' -y --partial $hint", 3, "1 set", 2),
         ("zk rm /zk/a/app/n; zk edit '/zk/*/app/n' -yf $hint", 0, "1 set", 2),
         (
             "mkdir away; mv ${hint##* } away; zk edit '/zk/*/app/n' -y --from away/*",

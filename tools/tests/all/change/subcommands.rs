@@ -61,6 +61,8 @@ const MOVE_IN_TWO_CHANGES: &str =
     "echo ann:word > ann; zk mv --target-auth digest:ann /zk/a/app/dir /zk/b/app/moved --yes";
 
 /// The cells `a` and `b`. The file `slow.json` leads to `a` through a proxy, and in `dead.json` that cell is down.
+///
+/// With an empty `ZK_TIMEOUT`, `zk` gives up on that cell after a second. A short timeout would also apply to `b`.
 pub(super) struct Fleet {
     workdir: Workdir,
     pub(super) proxy: FaultProxy,
@@ -443,7 +445,7 @@ async fn a_dead_cell_among_the_sources_stops_a_move_and_a_copy() {
     let fleet = Fleet::start().await;
     for subcommand in ["mv", "cp", "cp -r"] {
         let (code, _, stderr) = fleet.sh(&format!(
-            "ZK_TIMEOUT=3s zk --config dead.json {subcommand} '/zk/*/app/con*' /zk/b/app/moved/ --yes"
+            "ZK_TIMEOUT= zk --config dead.json {subcommand} '/zk/*/app/con*' /zk/b/app/moved/ --yes"
         ));
         assert!(
             code == Some(1) && stderr.contains("nothing was changed"),
@@ -949,11 +951,11 @@ async fn a_repeated_undo_that_fails_leaves_the_change_undone() {
 async fn neither_a_cell_that_is_down_nor_the_alias_local_hides_a_wrong_exclude() {
     let fleet = Fleet::start().await;
     fleet.ok("zk backup /zk/b/app -o b.zst; zk create /zk/b/app/dir/new data");
-    for arguments in [
-        "--config dead.json --timeout 3s restore b.zst '/zk/{a,b}/app' --partial --exclude app/dir",
-        "--local-cell b restore b.zst /zk/local/app --exclude b/app/dir",
+    for command in [
+        "ZK_TIMEOUT= zk --config dead.json restore b.zst '/zk/{a,b}/app' --partial --exclude app/dir",
+        "zk --local-cell b restore b.zst /zk/local/app --exclude b/app/dir",
     ] {
-        let (code, _, stderr) = fleet.sh(&format!("zk {arguments} --yes"));
+        let (code, _, stderr) = fleet.sh(&format!("{command} --yes"));
         assert!(code == Some(2) && stderr.contains("matches nothing"), "{stderr}");
     }
 }
@@ -997,7 +999,7 @@ async fn an_exclude_that_matches_nothing_stops_a_plan() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_exclude_may_name_a_cell_that_is_down_or_a_file_that_is_no_common_node() {
     let fleet = Fleet::start().await;
-    fleet.ok("zk='zk --config dead.json --timeout 3s'; $zk backup /zk --exclude a -o b.zst
+    fleet.ok("zk='env ZK_TIMEOUT= zk --config dead.json'; $zk backup /zk --exclude a -o b.zst
         zk set /zk/b/app/dir/leaf newer; $zk restore b.zst --exclude a --yes
         mkdir -p files/.git files/zknode.cells/b; touch files/zknode.cells/b/only
         zk sync dir:files /zk/b/app/dir --exclude .git --exclude only --yes");

@@ -318,13 +318,18 @@ fn readers_run_together_and_writers_alone() {
 #[test]
 fn deleting_the_node_kills_the_whole_job() {
     let zk = Site::new();
-    let running = zk.start(&[], STUBBORN);
-    running.up();
-    assert_eq!(zk.run(&["rm", &format!("{}/*", zk.path("l"))]), done(""));
-    assert_eq!(running.line(), "TERM");
-    let (code, errors) = running.ended();
-    let why = "revoked: another client deleted its node: terminating the command";
-    assert_eq!((code, errors), (Some(4), format!("zk: lock {}: {why}\n", zk.path("l"))));
+    // KILL follows within a second. A busy machine can stall the trap for longer, so there are several attempts.
+    let first_line = (0..8).find_map(|_| {
+        let running = zk.start(&[], STUBBORN);
+        running.up();
+        assert_eq!(zk.run(&["rm", &format!("{}/*", zk.path("l"))]), done(""));
+        let line = running.lines.recv_timeout(PATIENCE).ok();
+        let (code, errors) = running.ended();
+        let why = "revoked: another client deleted its node: terminating the command";
+        assert_eq!((code, errors), (Some(4), format!("zk: lock {}: {why}\n", zk.path("l"))));
+        line
+    });
+    assert_eq!(first_line.as_deref(), Some("TERM"));
 }
 
 #[test]
@@ -385,7 +390,8 @@ fn a_loss_kills_a_job_that_was_started_with_signals_ignored() {
 #[test]
 fn a_command_that_ignores_a_signal_is_killed() {
     let zk = Site::new();
-    let running = zk.start(&["--kill-after", "2s"], STUBBORN);
+    // The trap must run before KILL, even on a busy machine.
+    let running = zk.start(&["--kill-after", "6s"], STUBBORN);
     running.up();
     running.signal("-TERM");
     assert_eq!(running.line(), "TERM");

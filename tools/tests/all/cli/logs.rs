@@ -21,7 +21,7 @@ use zkcells_wire::ConnectResponse;
 use crate::support::command::{Outcome, Workdir, outcome, signal};
 use crate::support::own_process::in_own_process;
 use crate::support::raw::RawClient;
-use crate::support::servers::nyc;
+use crate::support::servers::{ask, nyc};
 use crate::support::{raw, soon, until};
 
 const DATA: &str = "canary-data";
@@ -214,6 +214,13 @@ impl<'a> Served<'a> {
         }
     }
 
+    /// Returns the address of the read port, once it accepts clients.
+    async fn read_port(&mut self) -> String {
+        let address = self.address("listening").await;
+        until("the cell", || async { ask(&address, "isro").await == "rw" }).await;
+        address
+    }
+
     fn log(&self) -> String {
         std::fs::read_to_string(self.site.dir.join("log")).unwrap()
     }
@@ -261,7 +268,7 @@ async fn a_gateway_logs_only_json_and_no_secret_and_no_data() {
                    --http-password-file passwords --auth digest:digest --dns 127.0.0.1:0 \
                    --dns-zone zk=/zk/nyc/names --audit-log audit --slow-request 0s";
     let mut gateway = Served::start(&site, "trace", options);
-    let read_port = gateway.address("listening").await;
+    let read_port = gateway.read_port().await;
     let cell = gateway.address("nyc").await;
     let http = gateway.address("http").await;
 
@@ -331,7 +338,7 @@ async fn by_default_a_gateway_logs_timestamps_and_the_cell_port_for_a_rejected_w
     let (_server, relay) = cell_with_sasl().await;
     let site = site(&relay);
     let mut gateway = Served::start(&site, "", "--metrics 127.0.0.1:0");
-    let mut client = RawClient::connect(&gateway.address("listening").await).await;
+    let mut client = RawClient::connect(&gateway.read_port().await).await;
     client.call(raw::create("/zk/nyc/a")).await.unwrap_err();
     let cell_port: SocketAddr = gateway.address("nyc").await.parse().unwrap();
     gateway.until_logged(&format!("use port {}, and leave out /zk/nyc", cell_port.port())).await;

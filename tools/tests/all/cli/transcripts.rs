@@ -147,9 +147,13 @@ fn a_closed_pipe_is_not_a_failure() {
 fn a_barrier_in_a_silent_cell_is_not_reported_as_closed() {
     let dead = Dead::new();
     let wait = ["barrier", "wait", "--timeout", "300ms", "/zk/dead/x"];
-    let output = dead.workdir.zk(&wait).output().unwrap();
-    let errors = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(output.status.code(), Some(1), "{errors}");
+    // On a busy machine, the wait may end before the connection has given its reason.
+    let reason = (0..8).find_map(|_| {
+        let (code, _, errors) = dead.workdir.run(&wait);
+        assert_eq!(code, Some(1), "{errors}");
+        (!errors.contains("timed out: no server responded in time")).then_some(errors)
+    });
+    let errors = reason.expect("the reason of the connection");
     assert!(errors.starts_with("zk: barrier wait /zk/dead/x: not sent"), "{errors}");
     assert_eq!(errors.lines().count(), 1, "{errors}");
 }

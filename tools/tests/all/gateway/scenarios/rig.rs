@@ -12,6 +12,7 @@ use zkcells_wire::{Request, Response, ServerFrame, WatchEvent};
 
 use crate::support::gateway_options::GatewayOptions as _;
 use crate::support::raw::{RawClient, Reply, acl, create, set, sync};
+use crate::support::servers::ask;
 use crate::support::until;
 
 /// Longer than any test.
@@ -128,6 +129,8 @@ async fn start(options: GatewayBuilder) -> Gateway {
 
 /// Waits until the gateway at `addr` reaches both cells.
 async fn until_up(addr: &str) {
+    // Until then, the port refuses clients.
+    until("a cell", || async { ask(addr, "isro").await == "rw" }).await;
     let is_up = || async {
         let mut client = RawClient::connect(addr).await;
         client.send(&[sync("/zk/nyc"), sync("/zk/sjc")]).await;

@@ -9,9 +9,10 @@ use zkcells_testkit::cells::fresh_root;
 
 use super::client::Client;
 use super::paths::Spelling;
-use crate::support::LIMIT;
 use crate::support::gateway_options::GatewayOptions as _;
 use crate::support::raw::create;
+use crate::support::servers::ask;
+use crate::support::{LIMIT, until};
 
 /// How clients reach the cells.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,6 +66,9 @@ impl Site {
         let cells = Cells::builder().config_json(config.to_string()).local_cell(self.cells[0].0);
         let options = Gateway::builder(cells.build().unwrap()).with_tick(Duration::from_secs(3));
         let mut gateway = options.bind("127.0.0.1:0").await.unwrap();
+        // `bind` waits only a second for the cells, and the read port refuses clients until one is up.
+        let read_port = gateway.address().to_string();
+        until("a cell", || async { ask(&read_port, "isro").await == "rw" }).await;
         let cell_port = gateway.bind_cell(&first, "127.0.0.1:0").await.unwrap();
         self.addr = if self.port == Port::Cell { cell_port } else { gateway.address() }.to_string();
         self.cell_port = Some(cell_port.to_string());
