@@ -64,7 +64,7 @@ fn table<T: Fn()>(
             .env("RUST_MIN_STACK", STACK_BYTES.to_string())
             .env("MALLOC_ARENA_MAX", "1")
             .env("RUST_BACKTRACE", "0");
-        if row == "TLS" {
+        if row.starts_with("TLS") {
             let server = runtime.block_on(Secured::shared());
             command.env(SERVERS, server.address.to_string()).env(CA, server.file("ca.pem"));
         } else {
@@ -298,27 +298,32 @@ fn a_shortage_at_the_first_use_heals() {
 
 #[test]
 fn a_shortage_of_descriptors_is_not_blamed_on_the_server() {
-    let rows = ["plain", "direct", "host name", "TLS"];
+    // Each shortage has its own process, because a session that still dials frees descriptors.
+    let mut rows = vec!["direct, 0".to_owned()];
+    for kind in ["plain", "host name", "TLS"] {
+        rows.extend((0..4).map(|free| format!("{kind}, {free}")));
+    }
     table(a_shortage_of_descriptors_is_not_blamed_on_the_server, &rows, None, async |row: &str| {
+        let (kind, free) = row.split_once(", ").unwrap();
         // This session starts the threads, and stays open so that it frees no descriptor.
-        let first = connection(row).unwrap();
+        let first = connection(kind).unwrap();
         create_node(&first).await;
-        let mut others = Vec::new();
-        for free in 0..if row == "direct" { 1 } else { 4 } {
-            let conn = connection(row).unwrap();
-            let _shortage = Limit::descriptors(free);
-            until("an error with a reason", || async {
-                let Err(err) = conn.get("/").within(BRIEF).await else { return true };
-                let text = err.to_string();
-                assert_eq!(err.kind(), ErrorKind::NotSent, "{text}");
-                let has_reason = text.contains("no server reached");
-                let is_local = text.contains("this process") && text.contains("a session needs");
-                assert!(is_local || !has_reason, "{free} free: {text}");
-                has_reason
-            })
-            .await;
-            others.push(conn);
-        }
+        let conn = connection(kind).unwrap();
+        let _shortage = Limit::descriptors(free.parse().unwrap());
+        until("an error with a reason", || async {
+            // If the first session has closed a spare attempt since, the call is sent, and its reply may be late.
+            let err = match conn.get("/").within(BRIEF).await {
+                Err(err) if err.kind() != ErrorKind::Timeout => err,
+                _ => return true,
+            };
+            let text = err.to_string();
+            assert_eq!(err.kind(), ErrorKind::NotSent, "{text}");
+            let has_reason = text.contains("no server reached");
+            let is_local = text.contains("this process") && text.contains("a session needs");
+            assert!(is_local || !has_reason, "{text}");
+            has_reason
+        })
+        .await;
     });
 }
 
