@@ -37,9 +37,9 @@ async fn a_repeated_rollout_first_checks_the_cells_that_have_the_change() {
         // What was left out may be all that the check looks at.
         ("zk patch '/zk/*/p/*' n=2 -y --partial --first b --check true", 2, "b has no edit"),
         ("zk cat /zk/a/p/x | grep n=1", 0, ""),
-        ("zk --config dead.json sync /zk/b/app/dir '/zk/{a,b}/app/copy' -y --partial --first a --check true", 2, "a has no edit"),
+        ("ZK_TIMEOUT= zk --config dead.json sync /zk/b/app/dir '/zk/{a,b}/app/copy' -y --partial --first a --check true", 2, "a has no edit"),
         ("zk patch '/zk/*/p/*' n=2 -y --partial --first a --check true", 3, "wrote a"),
-        ("zk --config dead.json rm -rf '/zk/{a,b}/p/x' -y --partial --check 'echo $ZK_CELLS >> last'", 3, "left out: a"),
+        ("ZK_TIMEOUT= zk --config dead.json rm -rf '/zk/{a,b}/p/x' -y --partial --check 'echo $ZK_CELLS >> last'", 3, "left out: a"),
         ("test $(cat last) = b; ! zk stat /zk/b/p/x", 0, "no such node"),
     ]);
 }

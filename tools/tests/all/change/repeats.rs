@@ -7,7 +7,7 @@ async fn a_second_undo_skips_the_cell_that_the_first_has_finished() {
     let fleet = Fleet::start().await;
     fleet.ok("zk rm '/zk/*/app/dir/leaf' --yes; zk undo --list | awk '/^[0-9]/ && !n++ { print $1 }' > id");
     fleet.assert_all(&[
-        ("zk --config dead.json --timeout 1s undo $(cat id) --partial --yes", 3, "again"),
+        ("ZK_TIMEOUT= zk --config dead.json undo $(cat id) --partial --yes", 3, "again"),
         // A worker consumes the restored node.
         ("zk rm /zk/b/app/dir/leaf; zk undo $(cat id) --yes; zk cat /zk/a/app/dir/leaf", 0, ""),
         ("zk cat /zk/b/app/dir/leaf", 1, "no such node"),
@@ -45,7 +45,7 @@ async fn a_value_that_stays_is_not_called_rolled_back() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_undo_reports_a_conflict_again_and_finishes_a_move() {
     let last = "zk undo --list | awk '/^[0-9]/ && !n++ { print $1 }' > id";
-    let partial = "zk --config dead.json --timeout 1s undo $(cat id) --partial --yes";
+    let partial = "ZK_TIMEOUT= zk --config dead.json undo $(cat id) --partial --yes";
     let fleet = Fleet::start().await;
     fleet.assert_all(&[
         (&format!("zk mv /zk/b/app/config /zk/a/app/moved --yes; {last}; {partial}"), 3, "again"),
@@ -70,23 +70,28 @@ async fn a_second_undo_reports_a_conflict_again_and_finishes_a_move() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_undo_does_not_restore_a_consumed_node() {
     let last = "zk undo --list | awk '/^[0-9]/ && !n++ { print $1 }' > id";
-    for (change, options, repair, code) in [
+    for (change, zk, repair, code) in [
         // Only a conflict is left.
-        ("rm '/zk/b/app/{config,name}' --yes", "", "zk create /zk/b/app/name other", 3),
+        ("rm '/zk/b/app/{config,name}' --yes", "zk", "zk create /zk/b/app/name other", 3),
         // The cell is unfinished.
         (
             "rm /zk/b/app/config /zk/b/app/dir/leaf",
-            "",
+            "zk",
             "zk acl set world:anyone:ra /zk/b/app/dir",
             0,
         ),
         // The original of a move is back, and its copy is in a cell that is down.
-        ("mv /zk/b/app/config /zk/a/app/moved --yes", "--config dead.json --timeout 1s", "true", 3),
+        (
+            "mv /zk/b/app/config /zk/a/app/moved --yes",
+            "ZK_TIMEOUT= zk --config dead.json",
+            "true",
+            3,
+        ),
     ] {
         let fleet = Fleet::start().await;
         fleet.ok(&format!("zk {change}; {last}; {repair}"));
         fleet.assert_all(&[
-            (&format!("zk {options} undo $(cat id) --partial --yes"), 3, ""),
+            (&format!("{zk} undo $(cat id) --partial --yes"), 3, ""),
             ("zk rm /zk/b/app/config; zk acl set world:anyone:cdrwa /zk/b/app/dir", 0, ""),
             ("zk undo $(cat id) --yes", code, ""),
             ("zk cat /zk/b/app/config", 1, "no such node"),

@@ -1207,11 +1207,7 @@ async fn a_name_beside_a_wildcard_must_have_a_match() {
         ("zk backup '/zk/*/{app,typo}' -o new.zst", 1, "no backup was written"),
         ("zk backup '/zk/a/{app,typo}/*' -o new.zst", 1, "nothing matches for typo"),
         // The cell that is down may have it.
-        (
-            "ZK_TIMEOUT=10s zk --config dead.json backup '/zk/*/{app,limited}' -o new.zst",
-            3,
-            "partial",
-        ),
+        ("ZK_TIMEOUT= zk --config dead.json backup '/zk/*/{app,limited}' -o new.zst", 3, "partial"),
         ("zk diff '/zk/*/app/{dir,typo}'", 3, "nothing matches for typo"),
         ("zk touch '/zk/{a,b}/lim*' -y", 1, "nothing matches for b"),
         ("zk set '/zk/*/app/{dir,typo}' x -y", 1, "nothing matches for typo"),
