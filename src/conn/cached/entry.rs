@@ -44,10 +44,28 @@ pub(super) struct CacheEntry {
 impl CacheEntry {
     /// Estimates the size of this entry and its `key`, in bytes.
     pub(super) fn size(&self, key: &Key) -> u32 {
-        // The stamp has its own copy of the path.
-        let size = 2 * key.path.as_str().len() + self.value.size() + ENTRY_OVERHEAD;
-        size.try_into().unwrap_or(u32::MAX)
+        entry_size(&key.path, self.value.size())
     }
+}
+
+/// Estimates the size of the entry that stores `reply` to a read of `path`, in bytes.
+pub(super) fn size_when_cached(path: &ZkPath, reply: &ReadReply) -> u32 {
+    let value_size = match reply {
+        ReadReply::Node(node) => node.data.len(),
+        ReadReply::Children(names) => names_size(names),
+        ReadReply::Exists(_) => 0,
+    };
+    entry_size(path, value_size)
+}
+
+fn entry_size(path: &ZkPath, value_size: usize) -> u32 {
+    // The stamp has its own copy of the path.
+    let size = 2 * path.as_str().len() + value_size + ENTRY_OVERHEAD;
+    size.try_into().unwrap_or(u32::MAX)
+}
+
+fn names_size(names: &[String]) -> usize {
+    names.iter().map(|name| size_of::<String>() + name.len()).sum()
 }
 
 /// The kind of a cached read: `get`, `exists` or `children`.
@@ -167,9 +185,7 @@ impl CachedValue {
         match self {
             CachedValue::Absent | CachedValue::Stat(_) => 0,
             CachedValue::Node(node) => node.data.len(),
-            CachedValue::Children(children) => {
-                children.names.iter().map(|name| size_of::<String>() + name.len()).sum()
-            }
+            CachedValue::Children(children) => names_size(&children.names),
         }
     }
 }

@@ -170,7 +170,7 @@ pub struct CachedReply {
     pub reply: ReadReply,
     /// Whether it came from memory.
     pub is_cached: bool,
-    /// How long ago a server sent it. It is still current while the cell is reachable.
+    /// How long ago a server sent it. While the cell is reachable, a change invalidates it when its event arrives.
     pub age: Duration,
     /// Whether the cell replies. If not, the read has fallen back to memory, and the node may have changed.
     pub is_reachable: bool,

@@ -144,6 +144,10 @@ impl CacheOptions {
     /// In both cases, each check retries the listed nodes that were evicted or that the session may not read. A reconnect
     /// or a `sync` makes it read the whole subtree.
     ///
+    /// The preloads of a cell must fit into [`with_max_bytes`](Self::with_max_bytes) together, or they evict each other.
+    /// If one subtree of a cell is too large by itself, its preload stops at the limit, logs a warning, and tries again
+    /// after five minutes or a reconnect. The nodes that it lacks are not available in an outage.
+    ///
     /// # Errors
     ///
     /// `BadPath`; `BadArguments` for a path with any of `*?[{`, because patterns are not expanded.

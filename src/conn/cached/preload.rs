@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::entry::{CachedValue, Key, ReadKind};
+use tracing::warn;
+
+use super::entry::{CachedValue, Key, ReadKind, size_when_cached};
 use super::{CacheState, Hit};
 use crate::conn::Pending;
 use crate::model::{Op, Read, ReadReply, Reply, Request, Stat, ZkPath};
@@ -12,6 +14,16 @@ use crate::tree::read::BatchReader;
 
 /// The shortest time between two reads of a subtree.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
+/// The pause after a round whose subtree does not fit. Such a round evicts its own entries, so the next one would
+/// download everything again.
+const OVERSIZED_PAUSE: Duration = Duration::from_secs(300);
+
+/// How a round of a preload has ended.
+pub(super) enum Round {
+    Finished,
+    /// It has stopped early, because the subtree exceeds `max_bytes`.
+    Oversized,
+}
 
 /// Reads the subtrees of [`CacheOptions::with_preload`](super::CacheOptions::with_preload) for as long as `cache`
 /// exists.
@@ -27,8 +39,15 @@ pub(super) fn start(cache: &Arc<CacheState>) {
 async fn keep_loaded(cache: Arc<CacheState>, path: ZkPath) {
     loop {
         let missed = cache.subtrees.missed(path.as_str());
-        let interval = (cache.options.acl_bound / 2).max(MIN_INTERVAL);
-        cache.preload(path.clone()).await;
+        let interval = match cache.preload(path.clone()).await {
+            Round::Finished => (cache.options.acl_bound / 2).max(MIN_INTERVAL),
+            Round::Oversized => {
+                let max_bytes = cache.options.max_bytes;
+                warn!(target: "zkcells::conn::cached", path = path.as_str(), max_bytes,
+                    "a preload does not fit; raise CacheOptions::with_max_bytes, or preload a smaller subtree");
+                OVERSIZED_PAUSE
+            }
+        };
         tokio::select! {
             // The pause avoids a busy loop, because each failed attempt to watch an unknown cell counts as a gap.
             () = missed => sleep(MIN_INTERVAL).await,
@@ -39,9 +58,19 @@ async fn keep_loaded(cache: Arc<CacheState>, path: ZkPath) {
 
 impl CacheState {
     /// Reads the nodes at and below `top` that have no entry to keep.
-    pub(super) async fn preload(self: &Arc<Self>, top: ZkPath) {
-        let mut reader = BatchReader::new([Read::Get(top)]);
+    pub(super) async fn preload(self: &Arc<Self>, top: ZkPath) -> Round {
+        let mut reader = BatchReader::new([Read::Get(top.clone())]);
+        let mut bytes = 0;
         while let Some((path, reply)) = reader.next_via(&|it| self.fetch_preloaded(&it)).await {
+            // Each cell has its own limit, and a large cell must not stop the preload of the others.
+            if let Ok(reply) = &reply
+                && self.is_same_cell(&top, &path)
+            {
+                bytes += u64::from(size_when_cached(&path, reply));
+            }
+            if bytes > self.options.max_bytes {
+                return Round::Oversized;
+            }
             match reply {
                 Ok(ReadReply::Node(node)) if node.stat.num_children > 0 => {
                     reader.push(Read::Children(path.clone()), Some(&node.stat));
@@ -57,6 +86,12 @@ impl CacheState {
                 _ => {}
             }
         }
+        Round::Finished
+    }
+
+    fn is_same_cell(&self, one: &ZkPath, other: &ZkPath) -> bool {
+        let cells = self.subtrees.of(one.as_str()).zip(self.subtrees.of(other.as_str()));
+        cells.is_some_and(|(one, other)| Arc::ptr_eq(&one, &other))
     }
 
     /// Returns the stat of a node that has not changed since it was cached.

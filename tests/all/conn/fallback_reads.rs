@@ -667,6 +667,56 @@ async fn a_preload_reads_only_what_has_changed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_preload_that_does_not_fit_pauses_and_tries_again_later() {
+    let ensemble = MemoryEnsemble::new();
+    let other = ensemble.connect();
+    let nodes = (0..200).map(|number| (format!("/app/{number}"), vec![0; 1000]));
+    tree::create_many(&other, nodes, Mode::Persistent).await.unwrap();
+    let link = ensemble.connect();
+    let spy = Arc::new(Spy::new(link.clone()));
+    let options = stale_for(HOUR).with_max_bytes(100_000).with_preload("/app").unwrap();
+    let cache = CachedConn::new(spy.clone(), options);
+    sleep(SECOND * 30).await;
+    spy.take();
+    sleep(MINUTE * 4).await;
+    assert_eq!(spy.take().len(), 0);
+
+    tree::remove_all(&other, "/app").await.unwrap();
+    tree::create_all(&other, "/app/small", "1", Mode::Persistent).await.unwrap();
+    sleep(MINUTE).await;
+    link.lose_connection();
+    assert_eq!(cache.get("/app/small").await.unwrap().data, "1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_preload_of_all_cells_has_the_limit_for_each_cell() {
+    let cells = Cells::builder().cell("nyc", "memory:").cell("sjc", "memory:").local_cell("nyc");
+    let mut conn = MetaConn::new(cells.build().unwrap());
+    let mut links = Vec::new();
+    let mut paths = Vec::new();
+    for cell in ["nyc", "sjc"] {
+        let link = MemoryConn::new();
+        conn = conn.with_conn(cell, link.clone()).unwrap();
+        links.push(link);
+        paths.extend((0..50).map(|number| format!("/zk/{cell}/app/{number}")));
+    }
+    for path in &paths {
+        tree::put(&conn, path, vec![0; 1000], Mode::Persistent).await.unwrap();
+    }
+    let options = stale_for(HOUR).with_max_bytes(100_000).with_preload("/zk").unwrap();
+    let cache = CachedConn::new(conn, options);
+    sleep(SECOND * 30).await;
+    for path in &paths {
+        cache.set(path, vec![1; 1000], Version::Any).await.unwrap();
+    }
+    sleep(SECOND * 30).await;
+    links.iter().for_each(MemoryConn::lose_connection);
+    for path in &paths {
+        assert_eq!(cache.get(path).await.unwrap().data, vec![1; 1000]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_pending_write_does_not_make_a_preload_read_everything() {
     let (cache, spy, _) = preloaded_app().await;
     let _unawaited = cache.set("/other", "", Version::Any).start();
