@@ -121,7 +121,8 @@ impl Claim {
     ///
     /// - `Revoked` or `SessionExpired` if the claim was lost. This call has removed nothing.
     /// - `OutcomeUnknown` if the reply was lost, and then the session ended and the item is gone: another worker
-    ///   may have removed it. Also if no server responds for two session timeouts.
+    ///   may have removed it. Also if no server responds for two session timeouts after the request's deadline, which
+    ///   makes about 70 s by default.
     ///
     /// After other errors the item is given back.
     ///

@@ -133,7 +133,7 @@ const MIN_TIME_IN_LINE: Duration = Duration::from_secs(10);
 /// |---|---|---|---|
 /// | a request or reply is lost | is applied once, and succeeds | gets its claim; no other item stays claimed | is applied once, and succeeds |
 /// | a reply is lost, then the session expires | is applied once, and succeeds | continues in a new session | `SessionExpired` if it was not applied. If the item is gone, `OutcomeUnknown`; `ack_with` still knows the outcome |
-/// | a reply is lost, then no server is reachable | `OutcomeUnknown` after a minute | keeps waiting | `OutcomeUnknown` after two session timeouts |
+/// | a reply is lost, then no server is reachable | `OutcomeUnknown` after a minute | keeps waiting | `OutcomeUnknown` after about 70 s by default: see [`Claim::ack`] |
 /// | the future is dropped, or the process is killed | is applied once or not at all | the item is free at once, or when the session expires; the attempt may count | the item is removed or given back |
 ///
 /// With `with_max_attempts`, workers that fail during their `take` can use up an item's attempts, so that it is set
@@ -394,7 +394,7 @@ impl Queue {
     /// wait](Wait#calls-that-may-not-wait). An item that it was claiming is free shortly after the connection recovers,
     /// but the attempt may count.
     ///
-    /// In an outage, the error can take longer to arrive: two session timeouts if the call was setting an item aside,
+    /// In an outage, the error can take longer to arrive: as long as [`Claim::ack`] if the call was setting an item aside,
     /// and one more request deadline for each clone of the queue that is also taking.
     pub async fn try_take(&self) -> Result<Option<Claim>> {
         self.take().without_waiting().await

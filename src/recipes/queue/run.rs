@@ -176,7 +176,7 @@ impl Queue {
     /// | returns `Ok` | is removed |
     /// | fails with an error of this crate that is not the item's fault: an outage of any cell, a timeout, a lost guard, rejected credentials or an unknown cell | is postponed by up to 30 s, and uses no attempt |
     /// | fails with any other error | uses an attempt. It is retried after 1 s, then 2 s, and so on up to a minute, or is set aside after its [last attempt](Self::with_max_attempts) |
-    /// | is still running when the claim is lost | is delivered again, and uses an attempt. **The handler is dropped** at its next await |
+    /// | is still running when the claim is lost | is delivered again, and uses an attempt. **The handler is dropped** at its next await, except that a running `ack_with` first finds out its outcome |
     ///
     /// If the queue's own cell is down, the item cannot be postponed. That outage then costs each item in progress one
     /// attempt, as a crash does, so allow several attempts.
@@ -188,7 +188,8 @@ impl Queue {
     ///
     /// When `stop` completes, the handler is notified through [`Delivery::stopped`], and the run waits for it to
     /// return. The handler may finish its item, or cancel its waits with `.until(job.stopped())` and return their
-    /// `Cancelled`, which uses no attempt.
+    /// `Cancelled`, which uses no attempt. If the queue's cell is down, the run then waits for the outcome of the
+    /// [acknowledgement](Claim::ack), which takes over a minute by default. To stop sooner, drop the future.
     ///
     /// For several items at a time, call `run` in several tasks, on clones of the queue. The layouts of other libraries
     /// have no delays, so a failed item is released at once, and this worker pauses instead.
