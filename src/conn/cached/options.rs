@@ -144,9 +144,11 @@ impl CacheOptions {
     /// In both cases, each check retries the listed nodes that were evicted or that the session may not read. A reconnect
     /// or a `sync` makes it read the whole subtree.
     ///
-    /// The preloads of a cell must fit into [`with_max_bytes`](Self::with_max_bytes) together, or they evict each other.
-    /// If one subtree of a cell is too large by itself, its preload stops at the limit, logs a warning, and tries again
-    /// after five minutes or a reconnect. The nodes that it lacks are not available in an outage.
+    /// **The preloaded nodes of a cell must fit into [`with_max_bytes`](Self::with_max_bytes).** If one subtree within a
+    /// cell is too large, its preload stops at the limit, logs a warning, and pauses for five minutes or until a
+    /// reconnect. An outage then finds only some of the nodes, and none that have changed during the pause. The cache
+    /// does not detect subtrees that are too large only together, or a cell that is too large for a preload of `/zk`.
+    /// Their nodes evict each other, so each check downloads them again.
     ///
     /// # Errors
     ///

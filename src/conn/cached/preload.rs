@@ -38,13 +38,15 @@ pub(super) fn start(cache: &Arc<CacheState>) {
 /// Events cannot replace the rounds, because entries are also invalidated without an event, and reads can fail.
 async fn keep_loaded(cache: Arc<CacheState>, path: ZkPath) {
     loop {
-        let missed = cache.subtrees.missed(path.as_str());
+        let mut missed = cache.subtrees.missed(path.as_str());
         let interval = match cache.preload(path.clone()).await {
             Round::Finished => (cache.options.acl_bound / 2).max(MIN_INTERVAL),
             Round::Oversized => {
                 let max_bytes = cache.options.max_bytes;
                 warn!(target: "zkcells::conn::cached", path = path.as_str(), max_bytes,
                     "a preload does not fit; raise CacheOptions::with_max_bytes, or preload a smaller subtree");
+                // The start of the watch is a gap, too, and is not worth another download.
+                missed = cache.subtrees.missed(path.as_str());
                 OVERSIZED_PAUSE
             }
         };

@@ -676,14 +676,14 @@ async fn a_preload_that_does_not_fit_pauses_and_tries_again_later() {
     let spy = Arc::new(Spy::new(link.clone()));
     let options = stale_for(HOUR).with_max_bytes(100_000).with_preload("/app").unwrap();
     let cache = CachedConn::new(spy.clone(), options);
-    sleep(SECOND * 30).await;
-    spy.take();
+    sleep(ROUNDING).await;
+    assert!(spy.take().len() > 1, "the first round");
     sleep(MINUTE * 4).await;
     assert_eq!(spy.take().len(), 0);
 
     tree::remove_all(&other, "/app").await.unwrap();
     tree::create_all(&other, "/app/small", "1", Mode::Persistent).await.unwrap();
-    sleep(MINUTE).await;
+    sleep(MINUTE * 2).await;
     link.lose_connection();
     assert_eq!(cache.get("/app/small").await.unwrap().data, "1");
 }
