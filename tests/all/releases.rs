@@ -10,8 +10,8 @@ use zkcells::naming::{self, ServiceEntry};
 use zkcells::recipes::{
     Barrier, BarrierState, Contender, Counter, CounterLayout, CyclicBarrier, DoubleBarrier,
     Election, FencedRegister, Group, ItemState, Layout, Lock, LockMode, NewItem, Owner, PidNode,
-    PidPolicy, PidState, Queue, QueueLock, RecipeState, RwLock, Semaphore, ShardLock, Token,
-    TypedNode, inspect,
+    PidPolicy, PidState, Queue, QueueLock, RecipeState, RwLock, Semaphore, SetAsideReason,
+    ShardLock, Token, TypedNode, inspect,
 };
 use zkcells::{
     Acl, Auth, ConnExt as _, ErrorKind, MemoryConn, Mode, Perms, Result, SessionOptions, Version,
@@ -497,4 +497,26 @@ async fn a_semaphore_counts_released_default_names_and_takes_the_lower_limit() {
         let semaphore = Semaphore::new(conn.clone(), "/raised-semaphore", own);
         assert_eq!(semaphore.limit().await.unwrap(), expected);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_released_override_and_the_reasons_of_set_aside_items_still_hold() {
+    let dump = Dump::load(&stored_by("744d97e7").join("recipes.jsonl")).await;
+    let conn = connect(&dump);
+    for own in [2, 9] {
+        let semaphore = Semaphore::new(conn.clone(), "/raised-semaphore", own);
+        assert_eq!(semaphore.limit().await.unwrap(), 5);
+    }
+
+    let mut found = Vec::new();
+    for item in Queue::new(conn.clone(), "/queue").list().await.unwrap() {
+        found.push((conn.get(&item.path).await.unwrap().data, item.reason));
+    }
+    found.sort_by(|one, other| one.0.cmp(&other.0));
+    let expected = [
+        ("not JSON", SetAsideReason::Undecodable),
+        ("out of attempts", SetAsideReason::Attempts),
+        ("rejected", SetAsideReason::Rejected),
+    ];
+    assert_eq!(found, expected.map(|(data, reason)| (data.into(), Some(reason))));
 }

@@ -97,10 +97,14 @@ impl Site {
 
     /// Serves `ensemble` as each cell in the release's configuration. Only addresses and directories change in the copies.
     async fn serving(ensemble: MemoryEnsemble) -> Site {
+        Site::of_release(RELEASE, ensemble).await
+    }
+
+    async fn of_release(release: &str, ensemble: MemoryEnsemble) -> Site {
         let server = Server::builder(ensemble).with_ttl_nodes().bind("127.0.0.1:0").await.unwrap();
         let workdir = Workdir::new("");
         // The copies get the present time, so that the journal has not expired.
-        let stored = stored_by(RELEASE).join(".");
+        let stored = stored_by(release).join(".");
         assert!(
             Command::new("cp").arg("-R").arg(stored).arg(&workdir.dir).status().unwrap().success()
         );
@@ -188,7 +192,7 @@ async fn an_old_backup_is_restored() {
         ("backup-offline.zst", &["/container"], &["/ttl"]),
     ] {
         let site = Site::empty().await;
-        site.zk(&["restore", file, "--versions", "--yes"]).await;
+        site.zk(&["restore", file, "--only", TOP, "--versions", "--yes"]).await;
         assert_eq!(site.tree().await, saved_tree(), "{file}");
         assert_eq!(site.next_job_number().await, 3, "{file}");
         let conn = site.server.ensemble().connect();
@@ -210,7 +214,7 @@ async fn an_old_zip_file_is_extracted_and_marks_its_protected_nodes() {
         "{messages}"
     );
 
-    site.zk(&["unzip", "archive.zip", "/", "--no-acl", "--yes"]).await;
+    site.zk(&["unzip", "archive.zip", "/", "--no-acl", "--allow-public", "--yes"]).await;
     // An archive has no ACLs, no null data, and no data for its top node.
     let nodes = saved_tree().into_iter();
     let mut expected: Tree =
@@ -227,7 +231,7 @@ async fn a_released_zip_file_with_a_protected_top_is_extracted() {
     let (code, _, messages) = site.run(&["unzip", file, "/", "--yes"]).await;
     assert!(code == Some(1) && messages.contains("/zk/nyc/app: "), "{messages}");
 
-    site.zk(&["unzip", file, "/", "--no-acl", "--yes"]).await;
+    site.zk(&["unzip", file, "/", "--no-acl", "--allow-public", "--yes"]).await;
     let expected = [(String::new(), open("top")), ("/config".into(), open(r#"{"pool":10}"#))];
     assert_eq!(site.tree().await, expected.into());
 }
@@ -286,4 +290,40 @@ async fn each_change_in_an_old_journal_is_undone() {
         assert_eq!(site.tree().await, before, "{title}");
     }
     assert_eq!(site.next_job_number().await, 3);
+}
+
+async fn site_of_0_3_0() -> Site {
+    let dump = Dump::load(&stored_by("744d97e7").join("after-journal.jsonl")).await;
+    Site::of_release("744d97e7", dump.ensemble.clone()).await
+}
+
+#[tokio::test]
+async fn an_undo_continues_after_the_progress_that_a_release_has_recorded() {
+    let site = site_of_0_3_0().await;
+    let list = site.zk(&["undo", "--list"]).await;
+    let (id, _) = list.lines().last().unwrap().split_once(' ').unwrap();
+    site.zk(&["undo", id, "--yes"]).await;
+    let paths = Vec::from_iter(site.tree().await.into_keys());
+    assert_eq!(paths, ["", "/config", "/replaced"], "/consumed was restored before");
+}
+
+#[tokio::test]
+async fn a_rename_that_a_release_has_saved_is_applied() {
+    let site = site_of_0_3_0().await;
+    site.zk(&["apply", "rename.plan", "--yes", "--other-tree"]).await;
+    assert_eq!(Vec::from_iter(site.tree().await.into_keys()), ["", "/renamed"]);
+}
+
+#[tokio::test]
+async fn the_comment_of_a_released_zip_file_is_understood() {
+    let site = Site::of_release("744d97e7", MemoryEnsemble::new()).await;
+    site.zk(&["touch", "-p", TOP]).await;
+    let (code, _, messages) = site.run(&["unzip", "partial.zip", "/", "--yes"]).await;
+    assert!(code == Some(1) && messages.contains("--partial"), "{messages}");
+
+    // This cell has not reached the zxid that the archive has saved.
+    site.zk(&["unzip", "archive.zip", "/", "--yes"]).await;
+    assert_eq!(site.tree().await["/consumed"], open("consumed"));
+    let (code, _, messages) = site.run(&["zip", TOP, "archive.zip"]).await;
+    assert!(code == Some(3) && messages.contains("a lower zxid"), "{messages}");
 }
