@@ -4,6 +4,7 @@ mod children;
 mod clickhouse_keeper;
 mod consent;
 mod copies;
+mod generated;
 mod input;
 mod interruptions;
 mod large_copies;
