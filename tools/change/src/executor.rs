@@ -1,7 +1,7 @@
 //! Executes a change. Each write of a subcommand or of `zk ui` takes these steps, in this order:
 //!
 //! 1. [`Proposal::assess`] finds out what the plan would destroy, whether the user must confirm that, and whether it
-//!    breaks one of the [`rules`].
+//!    breaks one of the [`rules`](crate::rules).
 //! 2. The caller shows the plan and asks, as its medium allows.
 //! 3. [`Assessed::begin`] stores the change in the journal.
 //! 4. [`Execution::run`] writes the nodes, rolls them back after a failure, and returns the report.
@@ -10,10 +10,13 @@
 //! # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
 //! use zkcells_change::executor::{Approval, Proposal};
 //! use zkcells_change::journal::Change;
+//! use zkcells_change::new_acls::NewAcls;
 //! use zkcells_change::rollout::{Unsupervised, plan_removal};
 //! let conn = zkcells::MemoryEnsemble::from_json(r#"{"/app/config": "on"}"#)?.connect();
 //! let plan = plan_removal(&conn, &"/app".parse()?).await?;
-//! let proposal = Proposal::new(Change::new("rm /app".into(), plan));
+//! let cells = zkcells::Cells::builder().cell("nyc", "memory:").build()?;
+//! let new_acls = NewAcls::new(cells, zkcells::internal::Namespace::Single);
+//! let proposal = Proposal::new(Change::new("rm /app".into(), plan), new_acls);
 //! let assessed = proposal.assess(&conn).await?;
 //! assert!(assessed.needs_confirmation, "it deletes a top-level node");
 //! let mut execution = assessed.begin(&conn, Approval::InAdvance).await?;
@@ -21,23 +24,31 @@
 //! # Ok(()) }
 //! ```
 
+use std::sync::Arc;
+
 use futures::future::{BoxFuture, FutureExt as _};
+use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use zkcells::internal::Namespace;
-use zkcells::{Conn, Error, ErrorKind, Result};
+use zkcells::{Conn, Error, ErrorKind, Result, ZkPath};
 
-use crate::Fingerprint;
+use crate::access::{Judge, Verdict};
 use crate::damage::{Cases, Damage};
 use crate::journal::{Change, ChangeId, Ending, Journal, JournalFile};
-use crate::new_acls::{NewAcls, ParentAcls};
+use crate::new_acls::NewAcls;
+use crate::origins::Origins;
 use crate::rollout::{
     CellOutcome, CellPlan, PlanAge, RolloutEvent, RolloutOptions, RolloutReport, Supervisor,
     cell_name,
 };
-use crate::rules::{self, Exposure, Objections};
+use crate::rules::{AclOrigin, Objections};
+use crate::slashes::{self, FinalSlash};
+use crate::{Depth, Fingerprint};
 
 /// How many nodes of one cell may be deleted or overwritten without a confirmation.
 const MAX_NODES_WITHOUT_PROMPT: usize = 100;
+/// How many fingerprints of parents are taken at the same time.
+const MAX_CONCURRENT_READS: usize = 256;
 
 /// The user's decision about the damage of a change.
 #[derive(Clone, Copy, Debug, Default)]
@@ -77,27 +88,24 @@ pub struct Proposal {
     pub consent: Consent,
     /// Default: unknown.
     pub age: PlanAge,
-    /// Default: cells.
-    pub namespace: Namespace,
-    /// The paths, as they were typed, that select whole subtrees to delete, move, overwrite or change. Default: none.
-    pub subtrees: Vec<String>,
-    /// The ACLs of parents that were read with the plan, to save a round trip. Default: none.
-    pub parent_acls: ParentAcls,
-    /// For a copy, the rule by which its creates without an ACL get their cell's. Default: none.
-    pub acls_of_copies: Option<NewAcls>,
+    /// The cells of the connection, with their default ACLs and their credentials.
+    pub new_acls: NewAcls,
+    /// What the sources of its copies allow. Default: it has no copies.
+    pub origins: Arc<Origins>,
+    /// The arguments that end with a slash. Default: none.
+    pub final_slashes: Vec<FinalSlash>,
 }
 
 impl Proposal {
-    /// Returns the proposal to make `change`.
-    pub fn new(change: Change) -> Proposal {
+    /// Returns the proposal to make `change` on the connection that `new_acls` describes.
+    pub fn new(change: Change, new_acls: NewAcls) -> Proposal {
         Proposal {
             change,
             consent: Consent::default(),
             age: PlanAge::Unknown,
-            namespace: Namespace::Cells,
-            subtrees: Vec::new(),
-            parent_acls: ParentAcls::new(),
-            acls_of_copies: None,
+            new_acls,
+            origins: Arc::default(),
+            final_slashes: Vec::new(),
         }
     }
 
@@ -113,19 +121,16 @@ impl Proposal {
     pub async fn assess(self, conn: &dyn Conn) -> Result<Assessed> {
         let Proposal { change, consent, .. } = &self;
         let plan = change.rollout.plan();
-        let mut damage = Damage::of(conn, plan, self.namespace).await?;
-        let exposure = Exposure {
-            conn,
-            plan,
-            origin: change.header.acl_origin,
-            namespace: self.namespace,
-            known: &self.parent_acls,
-            defaults: self.acls_of_copies.as_ref(),
+        let namespace = self.new_acls.namespace();
+        let mut damage = Damage::of(conn, plan, namespace).await?;
+        let drops_acls = change.header.drops_acls;
+        let judge = Judge { conn, rule: &self.new_acls, origins: &self.origins, drops_acls };
+        let Verdict { exposure, needs_origins, parents } = match change.header.acl_origin {
+            AclOrigin::Copied => judge.plan(plan).await?,
+            AclOrigin::Requested => Verdict::default(),
         };
-        let objections = Objections {
-            exposure: exposure.find().await?,
-            final_slash: rules::final_slash(&self.subtrees),
-        };
+        let objections =
+            Objections { exposure, final_slash: slashes::find(&self.final_slashes, plan)? };
         let is_wholly_irreversible = damage.final_edits == plan.len();
         let wants_undo = !change.header.no_undo && !matches!(Journal::from_env(), Ok(None));
         // A rollout may have to be rolled back even without a journal.
@@ -140,7 +145,7 @@ impl Proposal {
             damage.lockouts = Cases::default();
         }
         // On a single ensemble, the children of /zk are plain nodes.
-        let spans_cells = plan.cells().len() > 1 && self.namespace == Namespace::Cells;
+        let spans_cells = plan.cells().len() > 1 && namespace == Namespace::Cells;
         let max_nodes = if spans_cells { 0 } else { MAX_NODES_WITHOUT_PROMPT };
         let prevents_undo = damage.irreversible.count > 0 && wants_undo;
         let needs_confirmation = consent.always_asks
@@ -153,6 +158,7 @@ impl Proposal {
             objections,
             needs_confirmation,
             is_wholly_irreversible,
+            judged_parents: needs_origins.then_some(parents),
             proposal: self,
         })
     }
@@ -168,6 +174,8 @@ pub struct Assessed {
     /// Whether the user must confirm the plan.
     pub needs_confirmation: bool,
     is_wholly_irreversible: bool,
+    /// The parents of its new nodes, if the plan cannot be judged again without its origins.
+    judged_parents: Option<Vec<ZkPath>>,
     proposal: Proposal,
 }
 
@@ -175,6 +183,28 @@ impl Assessed {
     /// Returns the change, to show or to save it.
     pub fn change(&self) -> &Change {
         &self.proposal.change
+    }
+
+    /// Prepares the change for a file, which lacks the ACLs of its sources.
+    ///
+    /// If the verdict rests on those, the file keeps the verdict instead, for as long as the parents stay as they are.
+    ///
+    /// # Errors
+    ///
+    /// Those of a cell that is unavailable.
+    pub async fn prepare_to_save(&mut self, conn: &dyn Conn) -> Result<()> {
+        let Some(parents) =
+            self.judged_parents.take().filter(|_| self.objections.exposure.is_none())
+        else {
+            return Ok(());
+        };
+        let reads: Vec<_> =
+            parents.iter().map(|it| Fingerprint::take(conn, it, Depth::Node, &[])).collect();
+        let reads: Vec<_> =
+            stream::iter(reads).buffered(MAX_CONCURRENT_READS).try_collect().await?;
+        self.proposal.change.reads.extend(reads);
+        self.proposal.change.header.acl_origin = AclOrigin::Requested;
+        Ok(())
     }
 
     /// Stores the change in the journal. Nothing is written to the servers yet.
@@ -185,7 +215,7 @@ impl Assessed {
     /// changed during the review, and `Io` if the journal cannot be written.
     pub async fn begin(self, conn: &dyn Conn, approval: Approval) -> Result<Execution> {
         let Proposal { mut change, mut age, consent, .. } = self.proposal;
-        self.objections.check(approval == Approval::AfterReview)?;
+        self.objections.check(approval == Approval::AfterReview, |_| "state an ACL")?;
         if self.needs_confirmation && approval == Approval::None {
             return Err(Error::from(ErrorKind::Cancelled).with_detail("the plan was not confirmed"));
         }
@@ -217,12 +247,17 @@ impl Assessed {
             file.discard();
             return Err(with_journal_advice(err));
         }
+        let can_be_undone = file.is_some()
+            && !change.header.no_undo
+            && change.header.allows_undo()
+            && !self.is_wholly_irreversible;
+        // Without a journal, a node that the rollback leaves out would be lost.
+        if can_be_undone {
+            change.rollout.withhold_doubtful_restores();
+        }
         Ok(Execution {
             id: file.as_ref().map(|file| file.id),
-            can_be_undone: file.is_some()
-                && !change.header.no_undo
-                && change.header.allows_undo()
-                && !self.is_wholly_irreversible,
+            can_be_undone,
             change,
             journal_error,
             file: Mutex::new(file),

@@ -16,6 +16,7 @@ use std::str::FromStr;
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
+use sha1::{Digest as _, Sha1};
 use zkcells::internal::tree::TreeIdentity;
 use zkcells::{Acl, Error, ErrorKind, Result};
 use zkcells_os::files;
@@ -95,6 +96,9 @@ pub struct Header {
     pub time: i64,
     /// The subcommand and its paths, without data.
     pub title: String,
+    /// A hash of the arguments that `title` leaves out, which tells the runs of one command from others. It may be unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub arguments: Option<[u8; 20]>,
     /// What follows the header.
     pub kind: Kind,
     /// How the plan is rolled out.
@@ -129,6 +133,7 @@ impl Header {
             tag: RandomState::new().hash_one(&title) & 0xff_ffff,
             time,
             title,
+            arguments: None,
             kind,
             schedule: Schedule::default(),
             undoes: None,
@@ -138,6 +143,18 @@ impl Header {
             drops_acls: false,
             acl_origin: AclOrigin::default(),
         }
+    }
+
+    /// Returns the value of [`arguments`](Self::arguments) for these `words`.
+    pub fn hash_arguments<'a>(words: impl IntoIterator<Item = &'a [u8]>) -> [u8; 20] {
+        let add = |hash: Sha1, word| hash.chain_update(word).chain_update([0]);
+        words.into_iter().fold(Sha1::new(), add).finalize().into()
+    }
+
+    /// Whether both changes come from the same command, though perhaps with other options.
+    pub fn is_same_command(&self, other: &Header) -> bool {
+        let arguments = self.arguments.zip(other.arguments);
+        self.title == other.title && arguments.is_none_or(|(own, other)| own == other)
     }
 
     /// Whether the change is a move, a part of one, or the undo of either.
@@ -316,9 +333,10 @@ impl Change {
         if !self.header.no_undo {
             return self.write_to(writer);
         }
-        // The command of a check may contain secrets, too.
+        // The arguments and the command of a check may contain secrets, too.
         let schedule = Schedule::default();
-        let header = Header { kind: Kind::Irreversible, schedule, ..self.header.clone() };
+        let header =
+            Header { kind: Kind::Irreversible, schedule, arguments: None, ..self.header.clone() };
         write_line(writer, &Line::Header(header))?;
         writer.flush()
     }
@@ -378,6 +396,16 @@ pub struct Listed {
     pub ending: Option<Ending>,
     /// Whether a process is working on it.
     pub is_running: bool,
+}
+
+impl Listed {
+    /// Whether the change has left out a part of its work, or has stopped midway and was not rolled back completely.
+    pub fn is_unfinished(&self) -> bool {
+        match self.ending {
+            Some(Ending::Done) => self.header.is_partial,
+            ending => ending != Some(Ending::RolledBack),
+        }
+    }
 }
 
 impl Journal {
@@ -577,6 +605,17 @@ impl Journal {
         })
     }
 
+    /// Reads the change `id` as it is now, even if it is running.
+    ///
+    /// # Errors
+    ///
+    /// `Io`, and `BadData` if a crash has cut its plan.
+    pub fn read(&self, id: ChangeId) -> Result<Change> {
+        let path = self.path(id.number);
+        let file = File::open(&path).map_err(|err| file_error(&path, err))?;
+        Ok(read_change(&file, &path)?.0)
+    }
+
     /// Reads and locks the change `id`.
     ///
     /// # Errors
@@ -590,26 +629,7 @@ impl Journal {
             let why = format!("change {id} is still running; wait for it, or interrupt it");
             return Err(Error::from(ErrorKind::Contended).with_detail(why));
         }
-        let mut content = Content::default();
-        let mut change = None;
-        let length = read_lines(BufReader::new(&file), &path, |line| {
-            // The events follow the edits, so the plan is complete at the first event. Each event is replayed as it is
-            // read, because there may be too many to keep in memory.
-            let Some(event) = content.add(line) else { return };
-            change = change
-                .take()
-                .or_else(|| std::mem::take(&mut content).into_change(EditState::Unknown));
-            if let Some(change) = &mut change {
-                change.follow_restore(&event);
-                change.rollout.replay(&event);
-            }
-        })?;
-        let mut change =
-            change.or_else(|| content.into_change(EditState::Unknown)).ok_or_else(|| {
-                damaged(&path).with_detail(
-                    "a crash has cut its plan, so it cannot be undone; check its nodes, or name an earlier change by its id",
-                )
-            })?;
+        let (mut change, length) = read_change(&file, &path)?;
         // A crash may have cut the last event.
         file.set_len(length).map_err(failed)?;
         change.use_default_acls();
@@ -633,6 +653,30 @@ impl Journal {
             }
         });
     }
+}
+
+/// Reads a change with its progress from the `file` at `path`. Also returns the length of its whole lines.
+fn read_change(file: &File, path: &Path) -> Result<(Change, u64)> {
+    let mut content = Content::default();
+    let mut change = None;
+    let length = read_lines(BufReader::new(file), path, |line| {
+        // The events follow the edits, so the plan is complete at the first event. Each event is replayed as it is
+        // read, because there may be too many to keep in memory.
+        let Some(event) = content.add(line) else { return };
+        change =
+            change.take().or_else(|| std::mem::take(&mut content).into_change(EditState::Unknown));
+        if let Some(change) = &mut change {
+            change.follow_restore(&event);
+            change.rollout.replay(&event);
+        }
+    })?;
+    let change =
+            change.or_else(|| content.into_change(EditState::Unknown)).ok_or_else(|| {
+                damaged(path).with_detail(
+                    "a crash has cut its plan, so it cannot be undone; check its nodes, or name an earlier change by its id",
+                )
+            })?;
+    Ok((change, length))
 }
 
 /// Whether the file `path` is a change that no process works on. `ZK_JOURNAL` may name a directory with other files.

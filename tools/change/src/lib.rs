@@ -10,7 +10,9 @@
 //!
 //! This crate belongs to the command `zk`. Its API may change in any release.
 
+pub mod access;
 mod batch;
+pub mod caller;
 pub mod damage;
 pub mod drift;
 pub mod executor;
@@ -19,10 +21,12 @@ mod fingerprint;
 pub mod journal;
 pub mod new_acls;
 pub mod openness;
+pub mod origins;
 pub mod plans;
 mod rename;
 pub mod rollout;
 pub mod rules;
+pub mod slashes;
 mod sync;
 pub mod trees;
 

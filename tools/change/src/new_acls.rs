@@ -3,7 +3,7 @@
 //! ZooKeeper inherits no ACL. So the first of these applies:
 //!
 //! 1. The ACL that the user has stated.
-//! 2. The `acl` of the cell's configuration.
+//! 2. The `acl` of the cell's configuration. The [access rule](crate::access) may refuse it.
 //! 3. The ACL of the nearest existing or planned parent, if that denies unauthenticated clients `READ` or `CREATE`. For a client
 //!    that has authenticated, also if it denies them `WRITE`.
 //! 4. The open ACL.
@@ -16,10 +16,12 @@ use futures::stream::{self, StreamExt as _};
 use zkcells::internal::tree::{check_new_levels, parent_options};
 use zkcells::internal::{CellConfig, Namespace};
 use zkcells::{
-    Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Identity, Perms, Result,
-    ZkPath,
+    Acl, Auth, CellName, Cells, Conn, ConnExt as _, CreateOptions, Error, ErrorKind, Identity,
+    Perms, Result, ZkPath,
 };
 
+use crate::access::{is_shared, judge_default};
+use crate::caller::Caller;
 use crate::openness::{is_for, public_access, reveals};
 use crate::rollout::{Edit, Edits, Plan, key_of};
 use crate::trees::cell_at;
@@ -32,6 +34,12 @@ pub const ADVICE: &str = "state an ACL with --acl";
 
 /// The replies to reads of ACLs, by path.
 pub type ParentAcls = HashMap<ZkPath, Result<Vec<Acl>>>;
+
+/// The credentials that a command names for all cells.
+pub(crate) struct NamedCredentials {
+    pub(crate) auth: Vec<Auth>,
+    pub(crate) has_certificate: bool,
+}
 
 /// The rule for the new nodes of one connection.
 ///
@@ -85,13 +93,15 @@ impl NewAcls {
     /// # Errors
     ///
     /// `NoAuth` if this client cannot read the parent's ACL, or may not create there. `InvalidAcl` if that ACL hides
-    /// the hash of another user, or would lock this client out. Also the errors of a cell that is unavailable.
+    /// the hash of another user, or would lock this client out. `Cancelled` if the cell's default gives other clients
+    /// access that the parent denies. Also the errors of a cell that is unavailable.
     ///
     /// # Cancel safety
     ///
     /// It only reads.
     pub async fn below(&self, conn: &dyn Conn, dir: &ZkPath) -> Result<Vec<Acl>> {
-        if !self.may_inherit(dir) {
+        let default = self.configured(dir);
+        if !self.stated.is_empty() || !self.may_admit_others(dir, default.as_deref())? {
             return Ok(self.stated.clone());
         }
         check_new_levels(conn, dir).await?;
@@ -101,9 +111,39 @@ impl NewAcls {
         // Whoever creates the directory of a lock or a queue must be able to delete its children.
         let is_new = known.get(dir).is_some_and(Result::is_err);
         let needed = if is_new { Perms::DELETE } else { Perms::NONE };
-        Parents { rule: self, conn, planned: HashMap::new(), known, identities: None, needed }
-            .acl_below(dir, dir)
-            .await
+        let mut parents =
+            Parents { rule: self, conn, planned: HashMap::new(), known, identities: None, needed };
+        let Some(default) = default else { return parents.acl_below(dir, dir).await };
+        let parent = match parents.nearest_acl(dir).await {
+            Ok(acl) if acl.is_empty() || (is_new && is_shared(&acl)) => return Ok(Vec::new()),
+            Err(err) if err.kind() == ErrorKind::NoAuth => Vec::new(),
+            acl => acl?,
+        };
+        match judge_default(&mut Caller::new(self, conn, dir), dir, &default, &parent).await? {
+            Some(exposure) => Err(exposure.error(ADVICE)),
+            None => Ok(Vec::new()),
+        }
+    }
+
+    /// Whether a new node at `path` can be too open for its parent, if its cell has this `default` ACL.
+    fn may_admit_others(&self, path: &ZkPath, default: Option<&[Acl]>) -> Result<bool> {
+        let has = |scheme| default.is_none_or(|acl| acl.iter().any(|entry| entry.scheme == scheme));
+        Ok(has("world") || has("ip") || (has("auth") && self.named_credentials(path)?.is_some()))
+    }
+
+    /// Returns the credentials that the command names, if the cell of `path` adds its own to them.
+    pub(crate) fn named_credentials(&self, path: &ZkPath) -> Result<Option<NamedCredentials>> {
+        let Some(cell) = self.cell_of(path).filter(|_| self.cells.has_common_credentials()) else {
+            return Ok(None);
+        };
+        // A cell without settings of its own shows the options for all cells.
+        let bare = self.cells.settings().config_json(r#"{"bare": "memory:"}"#).local_cell("bare");
+        let bare = bare.build()?.cell(&CellName::local())?;
+        let has_certificate =
+            |cell: &CellConfig| cell.tls.as_ref().is_some_and(|tls| tls.cert.is_some());
+        let adds_own = cell.auth != bare.auth || has_certificate(&cell) != has_certificate(&bare);
+        let named = NamedCredentials { has_certificate: has_certificate(&bare), auth: bare.auth };
+        Ok((adds_own && !named.auth.is_empty()).then_some(named))
     }
 
     /// Returns what limits the missing parents of copies, of which `top` is the highest.
@@ -247,7 +287,7 @@ impl NewAcls {
         Ok(if has_default && acl == Acl::open() { Vec::new() } else { acl })
     }
 
-    fn is_in_cell(&self, path: &ZkPath) -> bool {
+    pub(crate) fn is_in_cell(&self, path: &ZkPath) -> bool {
         self.namespace.place(path).cell().is_some()
     }
 
@@ -256,7 +296,7 @@ impl NewAcls {
     }
 
     /// Returns the users and passwords with which this client authenticates at `path`, each with its scheme.
-    fn logins(&self, path: &ZkPath) -> Vec<(Identity, String)> {
+    pub(crate) fn logins(&self, path: &ZkPath) -> Vec<(Identity, String)> {
         let credentials = self.credentials.clone().or_else(|| Some(self.cell_of(path)?.auth));
         let login = |auth: &Auth| {
             let (user, password) = auth.secret.expose().split_once(':')?;
@@ -266,7 +306,7 @@ impl NewAcls {
     }
 
     /// Returns who this client is in the cell of `path`.
-    async fn identities(&self, conn: &dyn Conn, path: &ZkPath) -> Result<Vec<Identity>> {
+    pub(crate) async fn identities(&self, conn: &dyn Conn, path: &ZkPath) -> Result<Vec<Identity>> {
         match conn.who_am_i(path).await {
             // Servers before ZooKeeper 3.7 do not report them.
             Err(err) if err.kind() == ErrorKind::Unsupported => {
@@ -377,7 +417,7 @@ impl Parents<'_> {
         if let Some(planned) = self.planned.get_mut(&key_of(dir)) {
             *planned = acl.as_slice().into();
         }
-        let is_shared = permissions(&acl, &[]).has(Perms::READ | Perms::CREATE);
+        let is_shared = is_shared(&acl);
         if acl.is_empty() || (is_shared && public_access(&acl).has(Perms::WRITE)) {
             return Ok(Vec::new());
         }

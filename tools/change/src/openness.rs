@@ -44,9 +44,14 @@ pub(crate) fn may_replace(existing: &[Acl], source: &[Acl]) -> bool {
 }
 
 /// Returns the permissions that `acl` surely gives to the clients of `entry`.
-fn granted(acl: &[Acl], entry: &Acl) -> Perms {
+pub(crate) fn granted(acl: &[Acl], entry: &Acl) -> Perms {
     let matching = acl.iter().filter(|other| is_world(other) || other.is_same_identity(entry));
     matching.fold(Perms::NONE, |perms, other| perms | other.perms)
+}
+
+/// Returns the permissions that a client with `perms` has, or can give itself.
+pub(crate) fn reachable(perms: Perms) -> Perms {
+    if perms.has(Perms::ADMIN) { Perms::ALL } else { perms }
 }
 
 /// Whether `entry` applies to a session with `identity`. Passwords are not compared.

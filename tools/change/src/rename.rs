@@ -9,9 +9,10 @@ use zkcells::tree::{Entry, Pair};
 use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, MultiOp, Perms, Result, Version, ZkPath};
 use zkcells_data::sources::{Subtree, scope_without_reserved};
 
+use crate::origins::{Origins, plan_copy};
 use crate::rollout::{Edit, Plan, Removal, add_acls_to_deletes, operations};
 use crate::sync::probe::rejection;
-use crate::sync::{PlannedSync, SyncOptions, Visitor, overlap, plan_sync};
+use crate::sync::{PlannedSync, SyncOptions, Visitor, overlap};
 
 /// The largest transaction. Its reply and its log record are larger, and must fit `jute.maxbuffer`, too.
 const MAX_TRANSACTION_BYTES: usize = 512 << 10;
@@ -24,6 +25,8 @@ const OPERATION: &str = "rename";
 pub struct PlannedRename {
     /// The edits for the target.
     pub copy: PlannedSync,
+    /// What the originals allow.
+    pub origins: Origins,
     /// The edits for the source. They follow `copy`, in a plan that [is a move](Plan::is_move).
     pub deletes: Plan,
     /// The number of nodes whose data version is above 0, and is not kept.
@@ -32,7 +35,7 @@ pub struct PlannedRename {
 
 /// Returns the edits that move `source` to `target`, which must not exist.
 ///
-/// - The copy is made as by [`plan_sync`]. Times and zxids are new.
+/// - The copy is made as by [`plan_sync`](crate::plan_sync). Times and zxids are new.
 /// - If the source is a whole ensemble or cell, the target may be inside it, as for a new chroot. The target,
 ///   its ancestors, and the excluded subtrees of `source` stay where they are.
 /// - A node that another client creates or sets in the source is never lost.
@@ -66,7 +69,7 @@ pub struct PlannedRename {
 ///
 /// # Cancel safety
 ///
-/// See [`plan_sync`].
+/// See [`plan_sync`](crate::plan_sync).
 #[doc(alias = "mv", alias = "move")]
 pub async fn plan_rename(
     source: &Subtree<'_>,
@@ -117,7 +120,7 @@ async fn plan(
         visit(pair)
     };
     let options = SyncOptions { keep_extra: true, ..options.clone() };
-    let copy = plan_sync(&source, target, &options, &mut add).await?;
+    let (copy, origins) = plan_copy(&source, target, &options, &mut add).await?;
     if let Some(why) = copy.skipped.first() {
         return Err(why.clone());
     }
@@ -127,7 +130,7 @@ async fn plan(
     } else if !options.dry_run {
         check_deletable(conn, originals.to_probe).await?;
     }
-    Ok(PlannedRename { copy, deletes, reset_versions })
+    Ok(PlannedRename { copy, origins, deletes, reset_versions })
 }
 
 /// The nodes of the source that are deleted.

@@ -7,8 +7,10 @@ its first data. In between, each cell must be as the report says.
 """
 
 import collections
+import contextlib
 import json
 import os
+import pty
 import random
 import signal
 import subprocess
@@ -46,6 +48,20 @@ def zk(*words, kill_after=None):
     order = ["unchanged", "rolled back", "changed", "unknown"]
     rows.sort(key=lambda row: order.index(row["outcome"]))
     return process.returncode, {row["cell"]: row["outcome"] for row in rows}
+
+
+def undo_on_terminal(change_id):
+    """Confirms an undo, which then also restores the nodes that an earlier one may have restored."""
+    keyboard, terminal = pty.openpty()
+    os.write(keyboard, b"y\ny\n")
+    process = subprocess.Popen(["zk", "undo", change_id], stdin=terminal, stdout=terminal, stderr=terminal)
+    os.close(terminal)
+    # Linux reports the end of a terminal's output as an error.
+    with contextlib.suppress(OSError):
+        while os.read(keyboard, 65536):
+            pass
+    os.close(keyboard)
+    return process.wait(timeout=120)
 
 
 def journal():
@@ -108,7 +124,7 @@ def one_round(clients, number, seconds):
         states = [change["state"] for change in journal() if change["change"] == change_id]
         if code == 0 or all(state.endswith("rolled back") for state in states):
             break
-        code, _ = zk("undo", change_id)
+        code = undo_on_terminal(change_id) if code == 3 else zk("undo", change_id)[0]
     counts[f"undo exits with {code}"] += 1
     for cell, client in clients.items():
         counts["rival writes"] += len(rivals[cell])

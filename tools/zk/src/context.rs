@@ -19,6 +19,7 @@ use super::child::signals::{SignalHandler, SignalOwner, Signals};
 use super::connect;
 use super::exit::{FAILED, NOT_ACQUIRED, PARTIAL, Stop, USAGE};
 use super::fan_out::FanOut;
+use super::input::arguments::Arguments;
 use super::options::SideSecurity;
 use super::term::output::{ClosedPipe, Output, OutputFormat, print_error, print_error_as_typed};
 use super::term::progress::Progress;
@@ -67,6 +68,7 @@ pub(super) struct Context {
     /// How data directories are read.
     pub(super) offline_options: OfflineOptions,
     pub(super) cells: Cells,
+    pub(super) arguments: Arguments,
     pub(super) out: Output,
     /// The timeout for one operation.
     pub(super) timeout: Duration,
@@ -122,6 +124,7 @@ impl Context {
             offline: None,
             offline_options: OfflineOptions::default(),
             cells,
+            arguments: Arguments::default(),
             out: Output::new(mode.format, mode.closed_pipe),
             timeout,
             wait_limit: None,

@@ -143,6 +143,7 @@ async fn run_subcommand(mut args: Args, cells: Cells) -> Result<u8, Error> {
     let is_backup = matches!(args.subcommand, Subcommand::Backup(_));
     let consistency = offline.as_ref().filter(|_| !is_backup).map(Source::consistency);
     context.offline = offline;
+    context.arguments = std::mem::take(&mut args.options.arguments);
     context.wait_limit = args.options.timeout.filter(|_| waits);
     context.offline_options = args.options.files.options();
     let close_timeout =

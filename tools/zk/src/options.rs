@@ -9,6 +9,7 @@ use zkcells::{Auth, Cells, CellsBuilder, Error, ErrorKind, SessionOptions, Store
 
 use super::child::cells::{ChildCells, OWN_SERVER_VARIABLE, has_configuration};
 use super::connect::with_single_ensemble;
+use super::input::arguments::Arguments;
 use super::input::saved::OfflineArgs;
 use super::term::log::LogArgs;
 use super::term::names::NameStyle;
@@ -87,6 +88,13 @@ pub(super) struct CommonOptions {
     /// Whether an argument is a path below `/zk`. With `target_servers`, only the target counts.
     #[arg(skip)]
     pub(super) names_cell: bool,
+
+    /// Whether the command line has a COMMAND that is a job or a handler.
+    #[arg(skip)]
+    pub(super) starts_job: bool,
+
+    #[arg(skip)]
+    pub(super) arguments: Arguments,
 
     #[command(flatten)]
     security: SecurityOptions,
@@ -210,8 +218,10 @@ impl CommonOptions {
             ("ZK_ALLOW_READ_ONLY", self.allow_read_only.then(|| "1".into())),
             ("ZK_LITERAL", self.literal.then(|| "1".into())),
         ];
+        let typed = self.target_servers.clone().or_else(|| self.typed_server());
         ChildCells {
-            server: self.target_servers.clone().or_else(|| self.typed_server()),
+            server: typed.clone().or_else(|| self.server_of_env()),
+            is_for_job: typed.is_some() && self.starts_job,
             names_cell: self.names_cell,
             config: self.config.clone(),
             cells: self

@@ -13,6 +13,7 @@ use super::commands::Subcommand;
 use super::context::RunMode;
 use super::help;
 use super::input::address;
+use super::input::arguments::Arguments;
 use super::options::{CellNeeds, CommonOptions, program};
 use super::term::output::{OutputFormat, with_causes};
 use super::variables;
@@ -150,6 +151,8 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
     })?;
     let mut args = Args::from_arg_matches(&matches)?;
     args.options.path_servers = path_servers;
+    args.options.arguments = Arguments::of(&command, &matches);
+    args.options.starts_job = starts_job(&matches);
     if let Subcommand::Cells(cells) = &mut args.subcommand {
         cells.take_options(&args.options);
     }
@@ -159,7 +162,7 @@ pub(super) fn parse(words: impl IntoIterator<Item = OsString>) -> Result<Args, c
         return Err(conflict(&format!("{name} is not supported on {system}; run it in WSL")));
     }
     args.check_offline().map_err(conflict)?;
-    if let Some(server) = args.options.typed_server().filter(|_| starts_job(&matches)) {
+    if let Some(server) = args.options.typed_server().filter(|_| args.options.starts_job) {
         check_inherited_server(&server).map_err(conflict)?;
     }
     args.options.operation_timeout = match args.options.timeout {

@@ -55,6 +55,15 @@ impl FieldEdit {
         name
     }
 
+    /// Whether it may append to an array or remove an element, so that it would change its own result again.
+    pub fn is_by_position(&self) -> bool {
+        let keys = &self.name().keys;
+        match self {
+            FieldEdit::Remove(_) => keys.last().is_some_and(|key| key.parse::<usize>().is_ok()),
+            _ => keys.iter().any(|key| key == "-"),
+        }
+    }
+
     /// Fails unless this edit may continue without its field.
     pub(super) fn check_missing(&self, missing: MissingFields) -> Result<(), String> {
         let name = self.name();

@@ -54,6 +54,7 @@ mod apply;
 mod edits;
 #[cfg(test)]
 mod model_tests;
+mod moved;
 mod plan;
 mod planning;
 mod progress;
@@ -90,8 +91,8 @@ pub use self::progress::{EditState, RolloutEvent, Supervisor};
 pub use self::reverse::{Reversal, Rollback};
 pub use self::reverts::Reverts;
 pub(crate) use self::send::{operations, send_ops};
-pub use self::unreverted::MAX_PROBLEMS;
 use self::unreverted::{Copies, UnrevertedNodes};
+pub use self::unreverted::{MAX_PROBLEMS, is_withheld};
 use crate::openness::{is_open, reveals};
 
 /// The options of [`Rollout::run`].
@@ -287,6 +288,11 @@ impl Rollout {
             RolloutEvent::Named { cell, edit, path } => {
                 self.plan.set_created_path(*cell, *edit, path)
             }
+            RolloutEvent::Restores { cell, .. } => {
+                if let Some(progress) = self.progress.get_mut(*cell) {
+                    progress.note_restores(event);
+                }
+            }
             RolloutEvent::RollingBack => self.is_rolling_back = true,
             RolloutEvent::Restored { .. } => {}
         }
@@ -299,10 +305,36 @@ impl Rollout {
 
     /// Makes the next rollback look at all applied edits again.
     pub fn forget_reverted(&mut self) {
-        let states = self.progress.iter_mut().flat_map(|it| &mut it.states);
-        for state in states.filter(|it| **it == EditState::Reverted) {
-            *state = EditState::Applied;
+        for CellProgress { states, possible_restores, .. } in &mut self.progress {
+            for (position, state) in states.iter_mut().enumerate() {
+                if *state == EditState::Reverted {
+                    *state = EditState::Applied;
+                    possible_restores.insert(position);
+                }
+            }
         }
+    }
+
+    /// Makes a rollback leave out, and report, each deleted node that a client may have consumed since: a leaf that an
+    /// earlier rollback may have restored, and an original of a move whose copy is gone.
+    pub fn withhold_doubtful_restores(&mut self) {
+        for progress in &mut self.progress {
+            progress.withholds_restores = true;
+        }
+    }
+
+    /// Returns the originals of a move whose copies are gone, by the [`key_of`] their paths.
+    async fn originals_without_copies(&self, conn: &dyn Conn) -> HashSet<u64> {
+        // The rollback itself reports a plan that cannot be read.
+        moved::originals_without_copies(conn, &self.plan, &self.progress).await.unwrap_or_default()
+    }
+
+    /// Returns the edits that are or may be in effect. For errors, see [`Edits`].
+    pub fn sent_edits(&self) -> impl Iterator<Item = Result<Edit>> {
+        self.plan.cells().iter().zip(&self.progress).flat_map(|(cell, progress)| {
+            let edits = cell.edits.iter().enumerate();
+            edits.filter(|(position, _)| progress.was_sent(*position)).map(|(_, edit)| edit)
+        })
     }
 
     /// Whether any edit is or may have been applied.
@@ -492,20 +524,22 @@ impl Rollout {
     pub async fn reversal(&self, conn: &dyn Conn) -> Reversal {
         let mut all = Reversal::default();
         all.plan.is_move = self.plan.is_move;
+        let without_copies = self.originals_without_copies(conn).await;
         let mut copies = self.copies();
         let mut cells: Vec<_> = self.plan.cells().iter().zip(&self.progress).collect();
         while !cells.is_empty() {
             let wave = cells.split_off(rollback_wave_start(&self.plan, cells.len()));
             let mut tasks = Vec::new();
             for (plan, progress) in &wave {
-                tasks.push(reverse::plan(conn, &plan.edits, progress, copies));
+                tasks.push(reverse::plan(conn, &plan.edits, progress, copies, &without_copies));
             }
             for found in future::join_all(tasks).await {
                 match found {
                     Ok(found) => {
                         all.reverts.push(found.reverts);
                         copies = found.unreverted.copies;
-                        all.lacks_created_node |= found.lacks_created_node;
+                        all.restores_consumed |= found.restores_consumed;
+                        all.restores_again |= found.restores_again;
                         all.plan.append(found.plan);
                         all.emptied.append(found.emptied);
                         all.unreverted.extend(found.unreverted.errors);
@@ -529,7 +563,8 @@ impl Rollout {
     /// | anything else | leaves it, and reports it |
     ///
     /// ZooKeeper records no authors, so it also reverts an identical write or delete of another client. For example, a
-    /// second rollback restores the nodes that were deleted again after the first.
+    /// second rollback restores the nodes that were deleted again after the first, unless they are
+    /// [withheld](Self::withhold_doubtful_restores).
     ///
     /// Deleted nodes return with their data, ACLs and sequence counters. Their zxids and times are new, and so are
     /// their versions, except for [known counters](zkcells::tree::Versions::Counters). Ephemeral nodes do not return.
@@ -545,13 +580,23 @@ impl Rollout {
     ) -> Vec<CellReport> {
         self.is_rolling_back = true;
         supervisor.record(&RolloutEvent::RollingBack);
+        let withholds = self.progress.iter().any(|it| it.withholds_restores);
+        let without_copies =
+            if withholds { self.originals_without_copies(conn).await } else { HashSet::new() };
         let mut reports = Vec::new();
         let mut copies = self.copies();
         let mut cells: Vec<_> = self.plan.cells().iter().zip(&mut self.progress).collect();
         while !cells.is_empty() {
             let mut tasks = Vec::new();
             for (plan, progress) in cells.split_off(rollback_wave_start(&self.plan, cells.len())) {
-                tasks.push(reverse::roll_back(conn, plan, progress, supervisor, copies));
+                tasks.push(reverse::roll_back(
+                    conn,
+                    plan,
+                    progress,
+                    supervisor,
+                    copies,
+                    &without_copies,
+                ));
             }
             for (report, known) in future::join_all(tasks).await.into_iter().rev() {
                 reports.push(report);

@@ -76,6 +76,15 @@ pub enum RolloutEvent {
         /// The path with its number.
         path: String,
     },
+    /// A rollback or an undo is about to create the nodes again that some edits have deleted, or has not done so after all.
+    Restores {
+        /// The position of the cell in the plan.
+        cell: usize,
+        /// The positions of the deletes in that cell.
+        edits: Vec<usize>,
+        /// Whether the creates may be applied.
+        are_possible: bool,
+    },
     /// A rollback or an undo has begun, so the ending that the journal has for the rollout no longer holds.
     RollingBack,
 }
@@ -106,6 +115,10 @@ pub(super) struct CellProgress {
     pub(super) stayed: Option<UnrevertedNodes>,
     /// Why the cell must not be read or written.
     pub(super) unreachable: Option<Error>,
+    /// The positions of the deletes whose nodes a rollback may have created again.
+    pub(super) possible_restores: HashSet<usize>,
+    /// See [`Rollout::withhold_doubtful_restores`](super::Rollout::withhold_doubtful_restores).
+    pub(super) withholds_restores: bool,
 }
 
 impl CellProgress {
@@ -124,6 +137,20 @@ impl CellProgress {
             unreverted: None,
             stayed: None,
             unreachable: None,
+            possible_restores: HashSet::new(),
+            withholds_restores: false,
+        }
+    }
+
+    /// Follows `event` if it is about restores.
+    pub(super) fn note_restores(&mut self, event: &RolloutEvent) {
+        let RolloutEvent::Restores { edits, are_possible, .. } = event else { return };
+        for position in edits {
+            if *are_possible {
+                self.possible_restores.insert(*position);
+            } else {
+                self.possible_restores.remove(position);
+            }
         }
     }
 

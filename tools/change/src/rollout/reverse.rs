@@ -28,8 +28,8 @@ use super::planning::missing_ancestors;
 use super::progress::{
     CellProgress, Supervisor, has_data, is_half_created, is_large, is_placeholder, is_stored_acl,
 };
-use super::reverts::{Reverts, unfinished_nodes};
-use super::unreverted::{CHANGED, CHANGED_ACL, Copies, NEW_DATA, UnrevertedNodes, stays};
+use super::reverts::{Reverts, Unfinished};
+use super::unreverted::{CHANGED, CHANGED_ACL, Copies, NEW_DATA, UnrevertedNodes, stays, withheld};
 use super::{
     CellOutcome, CellPlan, CellReport, Edit, EditKind, EditState, Edits, Page, Plan, RolloutEvent,
 };
@@ -50,8 +50,10 @@ pub struct Reversal {
     pub reverts: Vec<Reverts>,
     /// One error for each cell that could not be read.
     pub unreachable: Vec<Error>,
-    /// Whether a node that the rollout may have created is missing.
-    pub lacks_created_node: bool,
+    /// Whether `plan` restores an original of a move whose copy is gone.
+    pub restores_consumed: bool,
+    /// Whether `plan` restores a node that an earlier rollback may have restored.
+    pub restores_again: bool,
 }
 
 /// The rounds of a rollback or an undo. In each round, the caller plans a reversal and writes it.
@@ -94,7 +96,8 @@ pub(super) struct CellReversal {
     pub(super) plan: Plan,
     pub(super) unreverted: UnrevertedNodes,
     pub(super) emptied: Plan,
-    pub(super) lacks_created_node: bool,
+    pub(super) restores_consumed: bool,
+    pub(super) restores_again: bool,
     pub(super) reverts: Reverts,
     /// Whether an edit may have been applied although the node does not show it.
     has_unknown_edit: bool,
@@ -126,12 +129,13 @@ pub(super) struct CellReversal {
 
 /// Reads the nodes of the edits that were sent, and returns the writes that roll them back.
 ///
-/// `copies` is the result of the cells after this one.
+/// `copies` is the result of the cells after this one. `without_copies` has the [`key_of`] each original whose copy is gone.
 pub(super) async fn plan(
     conn: &dyn Conn,
     edits: &Edits,
     progress: &CellProgress,
     copies: Copies,
+    without_copies: &HashSet<u64>,
 ) -> Result<CellReversal> {
     let mut reversal =
         CellReversal { unreverted: UnrevertedNodes::new(copies), ..CellReversal::default() };
@@ -143,7 +147,7 @@ pub(super) async fn plan(
     progress.unreachable.clone().map_or(Ok(()), Err)?;
     reversal.acls_before_sets = acls_before_sets(edits)?;
     for page in edits.pages().rev() {
-        reversal.add_page(conn, &page?, progress).await?;
+        reversal.add_page(conn, &page?, progress, without_copies).await?;
     }
     reversal.add_needed_counters()?;
     for edit in std::mem::take(&mut reversal.last_acls).into_values() {
@@ -278,6 +282,7 @@ impl CellReversal {
         conn: &dyn Conn,
         page: &Page,
         progress: &CellProgress,
+        without_copies: &HashSet<u64>,
     ) -> Result<()> {
         let checks_originals = self.unreverted.copies == Copies::Redundant;
         let is_needed = |(index, edit): &(usize, &Edit)| match progress.state(*index) {
@@ -306,6 +311,9 @@ impl CellReversal {
             let has_restored_parent = || {
                 edit.path().parent().is_some_and(|parent| self.restored.contains(&key_of(parent)))
             };
+            let may_be_restored = progress.possible_restores.contains(&index);
+            let lacks_copy = without_copies.contains(&key_of(edit.path()));
+            let creates = self.plan.creates();
             match (edit, node) {
                 // Its parent has been deleted again, and comes back whole.
                 (Edit::Delete(before), Ok(None))
@@ -330,6 +338,19 @@ impl CellReversal {
                         self.unreverted.miss_original();
                     }
                 }
+                (Edit::Delete(_), Ok(None)) if progress.withholds_restores && lacks_copy => {
+                    self.unreverted.add(edit, withheld(edit, "its moved copy is gone"));
+                }
+                // A missing directory returns whole.
+                (Edit::Delete(before), Ok(None))
+                    if progress.withholds_restores
+                        && may_be_restored
+                        && before.stat.num_children == 0
+                        && !has_restored_parent() =>
+                {
+                    self.unreverted.add(edit, withheld(edit, "it may have been restored before"));
+                    self.unreverted.miss_original();
+                }
                 // The rollout may have stopped between a temporary ACL and this edit.
                 (Edit::SetAcl { before, acl }, node) if state == EditState::Pending => {
                     if let Ok(Some(node)) = node
@@ -353,6 +374,13 @@ impl CellReversal {
                         self.unreverted.miss_original();
                     }
                 }
+            }
+            if self.plan.creates() > creates {
+                self.restores_consumed |= lacks_copy;
+                self.restores_again |= may_be_restored;
+                self.reverts
+                    .restores
+                    .extend((!may_be_restored).then(|| (index, key_of(edit.path()))));
             }
         }
         // An ACL that only looks temporary belongs to another client, if the rollout has not set it.
@@ -379,7 +407,7 @@ impl CellReversal {
             Err(err) => return self.unreverted.add(edit, err),
         };
         match (edit, node) {
-            (Edit::Create(_), None) => self.lacks_created_node = true,
+            (Edit::Create(_), None) => {}
             (Edit::Create(new), Some(mut node)) => {
                 let is_unfinished = state == EditState::Unknown && is_half_created(new, &node);
                 // Some applications use the version as a counter, and raise it without changing the data.
@@ -727,6 +755,7 @@ pub(super) async fn roll_back(
     progress: &mut CellProgress,
     supervisor: &dyn Supervisor,
     copies: Copies,
+    without_copies: &HashSet<u64>,
 ) -> (CellReport, Copies) {
     let report = |outcome, problems| CellReport { cell: cell.cell.clone(), outcome, problems };
     let mut rollback = Rollback::default();
@@ -734,7 +763,7 @@ pub(super) async fn roll_back(
     let mut failures = 0;
     progress.stayed = None;
     while !rollback.is_over {
-        last = match attempt(conn, cell, progress, supervisor, copies).await {
+        last = match attempt(conn, cell, progress, supervisor, copies, without_copies).await {
             Ok(done) => done,
             // A timeout is not retried, because the deadline has passed.
             Err(err)
@@ -773,9 +802,17 @@ async fn attempt(
     progress: &mut CellProgress,
     supervisor: &dyn Supervisor,
     copies: Copies,
+    without_copies: &HashSet<u64>,
 ) -> Result<CellReversal> {
-    let mut reversal = plan(conn, &cell.edits, progress, copies).await?;
-    let mut unfinished = HashSet::new();
+    let mut reversal = plan(conn, &cell.edits, progress, copies, without_copies).await?;
+    let record = |progress: &mut CellProgress, events: Vec<RolloutEvent>| {
+        for event in events {
+            progress.note_restores(&event);
+            supervisor.record(&event);
+        }
+    };
+    record(progress, reversal.reverts.announcements());
+    let mut unfinished = Unfinished::default();
     let mut result = Ok(());
     // The inverses of one cell are in that cell, so there is at most one turn.
     for inverse in reversal.plan.cells() {
@@ -792,13 +829,13 @@ async fn attempt(
         )
         .await;
         result = result.and(written);
-        unfinished.extend(unfinished_nodes([(inverse, &writing)])?);
+        unfinished.add(inverse, &writing)?;
         let skipped = writing.unreverted.take().unwrap_or_default();
         reversal.has_skipped |= !skipped.is_empty();
         reversal.unreverted.merge(skipped);
         progress.pin = writing.pin;
     }
-    reversal.reverts.without(&unfinished).iter().for_each(|event| supervisor.record(event));
+    record(progress, reversal.reverts.without(&unfinished));
     result.map(|()| reversal)
 }
 

@@ -168,3 +168,15 @@ pub(super) fn stays(edit: &Edit, why: &str) -> Error {
     Error::new(OPERATION, edit.path(), ErrorKind::BadVersion)
         .with_detail(format!("{why}, so it is left unchanged"))
 }
+
+/// Returns the error for a deleted node that is not restored, because a client may have consumed it since.
+pub(super) fn withheld(edit: &Edit, why: &str) -> Error {
+    Error::new(OPERATION, edit.path(), ErrorKind::Cancelled).with_detail(format!(
+        "{why}, so a client may have consumed it; only an undo on a terminal restores it"
+    ))
+}
+
+/// Whether `problem` is about a node that is [withheld](super::Rollout::withhold_doubtful_restores).
+pub fn is_withheld(problem: &Error) -> bool {
+    problem.kind() == ErrorKind::Cancelled
+}

@@ -12,7 +12,7 @@ use zkcells::internal::{Backoff, Namespace, Rebase};
 use zkcells::{Cells, Conn, Error, ErrorKind, Mode, Pending, ScopedConn, Stat, Version, ZkPath};
 use zkcells_change::executor::{Approval, Assessed, Execution, Proposal};
 use zkcells_change::journal::{Change, Tree};
-use zkcells_change::new_acls::NewAcls;
+use zkcells_change::new_acls::{ADVICE, NewAcls};
 use zkcells_change::rollout::{
     CellOutcome, Edit, Plan, PlanAge, Unsupervised, cell_name, plan_removal_of_at_most,
     read_with_acl,
@@ -219,10 +219,15 @@ impl Job {
         }
         change.trees.insert(cell.into(), tree);
         change.rollout.set_pin(cell, pin);
-        let mut proposal = Proposal::new(change);
-        proposal.namespace = namespace;
+        let mut proposal = Proposal::new(change, new_acls);
         proposal.age = age;
-        proposal.assess(conn).await
+        let assessed = proposal.assess(conn).await?;
+        // The request is at fault, and not the server.
+        assessed.objections.check(false, |_| ADVICE).map_err(|err| {
+            Error::new("", err.path(), ErrorKind::InvalidAcl)
+                .with_detail(err.detail().unwrap_or_default().to_owned())
+        })?;
+        Ok(assessed)
     }
 
     /// Plans the write, and stores it in the journal. Returns it with its warnings.

@@ -217,3 +217,27 @@ async fn a_child_of_a_literal_parent_takes_no_name_for_a_wildcard() {
         .ok(r#"zk --literal lock '/zk/a/app/*' -- sh -c 'zk touch "$ZK_LOCK_PATH/seen"'
         test "$(zk find /zk/a/app --name seen | wc -l)" = 1"#);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_child_reaches_only_the_servers_that_its_user_means() {
+    let fleet = Fleet::start().await;
+    let [a, b] = fleet.servers.each_ref().map(|it| it.address());
+    fleet.ok(&format!("zk create /zk/b/cell b; zk --server {b} create -p /zk/a/app/dir b"));
+    let cron = format!("ZK_CLIENT_CONFIG= HOME=$PWD zk lock zk://{b}/lock --");
+    let job = "ZK_CLIENT_CONFIG=cells.json zk set /zk/a/app/dir job";
+    // Without the variable, `zk` finds its cells as `Cells::from_env` does.
+    let library = "env ZK_SERVER= zk ls /zk/a";
+    let check = "--check 'zk cat /zk/a/app/dir | grep saved'";
+    fleet.assert_all(&[
+        (&format!("{cron} env {job}"), 2, "ambiguous"),
+        (&format!("ZK_CLIENT_CONFIG= HOME=$PWD zk lock zk://{b}/zk/lock -- env {job}"), 2, "ambiguous"),
+        (&format!("{cron} env ZK_SERVER= {job}; zk cat /zk/a/app/dir | grep job"), 0, ""),
+        (&format!("zk cat zk://{b}/zk/a/app/dir | grep job"), 1, ""),
+        (&format!("ZK_SERVER={b} zk set /cell bad --check '{library}'"), 1, "was rolled back"),
+        (&format!("ZK_SERVER={b} zk lock /lock -- {library}"), 1, "ZK_SERVER"),
+        (&format!("zk lock zk://{a}/lock -- zk lock zk://{b}/lock -- zk cat /cell | grep b"), 0, ""),
+        (&format!("ZK_SERVER={a} zk lock zk://{a}/lock -- zk lock zk://{b}/lock -- true"), 2, "ZK_SERVER names"),
+        (&format!("zk --server {b} set /zk/a/app/dir saved {check} --save saved; zk --server {b} apply saved -y"), 0, ""),
+        (&format!("echo set /zk/a/app/dir saved2 | zk --server {b} multi - {check}"), 0, ""),
+    ]);
+}

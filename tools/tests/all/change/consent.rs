@@ -144,7 +144,7 @@ async fn a_recursive_delete_of_a_path_with_a_final_slash_always_asks() {
         ("zk rm -r /zk/a/app/dir/$APP", 1, "ends with a slash"),
         ("zk rm -rf --yes --no-undo /zk/a/app/name /zk/a/app/dir/", 1, "ends with a slash"),
         ("zk rm -r /zk/a/app/dir/ --save slash", 1, "ends with a slash"),
-        ("zk rm -rn /zk/a/app/dir/; zk rm /zk/a/app/name/; zk ls /zk/a/app/dir/", 0, ""),
+        ("zk rm -rn /zk/a/app/dir/; zk rm /zk/a/app/name; zk ls /zk/a/app/dir/", 0, ""),
         (&format!("{asked}; test -s seen; zk stat /zk/a/app/dir"), 1, "no such node"),
     ]);
 }

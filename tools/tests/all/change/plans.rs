@@ -124,7 +124,7 @@ async fn data_under_a_private_acl_is_shown_only_on_request() {
         r#"zk acl set ip:127.0.0.1:cdrwa /zk/a/app/x; zk create --acl world:anyone:w /zk/a/blind
         zk set /zk/a/app/x '{"canary": "canary"}'; zk backup /zk/a/app -o app.zst
         zk set /zk/a/app/x {} --save plan; echo 'set /zk/a/app/x {}' > ops
-        zk zip /zk/a/app app.zip; zk sync --no-acl /zk/a/app /zk/b/new --save bare"#,
+        zk zip /zk/a/app app.zip; zk sync --no-acl --allow-public /zk/a/app /zk/b/new --save bare"#,
     );
     let mut table = Table::default();
     for command in [

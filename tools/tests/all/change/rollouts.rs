@@ -108,7 +108,7 @@ fn the_prompt_depends_on_the_damage() {
         "multi deletes",
         "multi blind",
         "multi top",
-        "unzip old.zip /",
+        "unzip old.zip / --force-top",
         "rm '/zk/a/app/many/*'",
         "rm -r --no-undo /zk/a/app/many",
         "rm /zk/a/top/unreadable",
@@ -640,6 +640,23 @@ async fn deleted_nodes_are_not_restored_into_a_mirrors_copy() {
         fleet.fails(&restore, 0, "their copies: /zk/a/app/c");
         fleet.ok("zk stat /zk/a/app/y; ! zk stat /zk/a/app/c/x");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deleted_public_node_does_not_return_below_a_parent_that_became_private() {
+    let server = Ensemble::start_aged(1, 1).await.unwrap();
+    let fleet =
+        Fleet(Workdir::new(&json!({ "a": { "addrs": server.addrs(), "root": "/" } }).to_string()));
+    let private = "ip:127.0.0.1:cdrwa";
+    fleet.ok(&format!(
+        "zk create -p /zk/a/app/key 1; zk rm /zk/a/app/key; zk acl set {private} /zk/a/app
+        zk create --acl world:anyone:cdrwa /zk/a/app/notice 2; zk rm /zk/a/app/notice"
+    ));
+    let restore = format!("zk restore {} --yes --deleted", server.data_dir(1).display());
+    fleet.fails(&format!("{restore} /zk/a/app/key"), 1, "anyone could read");
+    fleet.ok(&format!(
+        "{restore} /zk/a/app/notice; zk cat /zk/a/app/notice; ! zk stat /zk/a/app/key"
+    ));
 }
 
 #[tokio::test(flavor = "multi_thread")]

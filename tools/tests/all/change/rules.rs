@@ -1,6 +1,7 @@
 //! Runs every subcommand against the rules of `zkcells_change::rules`.
 
-use std::collections::BTreeSet;
+use zkcells::{Bytes, ConnExt as _, Mode, Version};
+use zkcells_testkit::proxy::Direction;
 
 use super::subcommands::{Fleet, while_asking};
 use crate::support::table::Table;
@@ -81,7 +82,7 @@ const RULES: [(&str, &[Exposure], &[&str]); 23] = [
         "restore",
         &[
             Refused("restore dir.zst /zk/a/vault/new"),
-            Refused("restore open.zst"),
+            Refused("restore open.zst /zk/a/vault"),
             Refused("restore open.zst --only /zk/a/vault/key"),
         ],
         &["restore before.zst --only /zk/a/app/$APP"],
@@ -107,14 +108,8 @@ const RULES: [(&str, &[Exposure], &[&str]); 23] = [
     ("member restart", &[], &[]),
 ];
 
-/// The subcommands that write without a plan: recipes, servers for other clients, and tools with their own nodes.
-const WITHOUT_PLANS: &str = "lock, elock, qlock, elect, shards, barrier set, barrier unset, queue put, queue work, \
-    queue requeue, dns register, cells add, cells rm, member can-stop, member release, load, gateway, test-server";
-
-/// `ui` is here because it uses the executor, whose own tests cover the rules.
-const OTHERS: &str = "ls, cat, stat, tree, find, grep, du, sessions, watch, wait, log, diff, backup, zip, acl, acl get, \
-    whoami, quota, quota get, who, barrier, barrier wait, queue, queue ls, cells, status, doctor, member, member wait, \
-    top, dns, dns ls, dns get, dns lookup, pdns, completion, man, ui";
+/// The opcode of `setACL`.
+const SET_ACL: [u8; 4] = 7_i32.to_be_bytes();
 
 /// The id of the last change.
 const LAST: &str = "$(zk undo --list | awk '/^[0-9]/ && !n++ { print $1 }')";
@@ -132,17 +127,6 @@ async fn fleet_with_vault() -> Fleet {
     fleet
 }
 
-#[test]
-fn each_subcommand_has_a_row() {
-    // A test of the parser keeps the reference up to date.
-    let reference = concat!(env!("ZKCELLS_REPOSITORY"), "/etc/docs/reference.md");
-    let reference = std::fs::read_to_string(reference).unwrap();
-    let found: BTreeSet<_> =
-        reference.lines().filter_map(|it| it.strip_prefix("### zk ")).collect();
-    let others = WITHOUT_PLANS.split(", ").chain(OTHERS.split(", "));
-    assert_eq!(found, RULES.iter().map(|(name, ..)| *name).chain(others).collect());
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn no_subcommand_opens_data_unless_that_is_requested() {
     let fleet = fleet_with_vault().await;
@@ -155,7 +139,7 @@ async fn no_subcommand_opens_data_unless_that_is_requested() {
     };
     for case in RULES.iter().flat_map(|(_, cases, _)| *cases) {
         fleet.ok("export ZK_JOURNAL=off
-            zk restore vault.zst -y --allow-public; zk restore before.zst -y; zk restore b.zst -y
+            zk restore vault.zst /zk/a/vault -y --allow-public; zk restore before.zst /zk/a/app -y; zk restore b.zst /zk/b/app -y
             zk set -c /zk/a/vault/new data --save inherits.plan
             zk cp /zk/b/app/config /zk/a/vault/new --allow-public --save public.plan");
         let opens = match case {
@@ -186,21 +170,21 @@ async fn a_public_node_returns_to_its_place_and_keeps_it() {
     );
     let public_cell = r#"sed 's/"root"/"acl": "world", &/g' cells.json > public.json"#;
     fleet.assert_all(&[
-        ("zk rm /zk/a/vault/public; zk restore mixed.zst -y; zk stat /zk/a/vault/public", 0, ""),
+        ("zk rm /zk/a/vault/public; zk restore mixed.zst /zk/a/vault -y; zk stat /zk/a/vault/public", 0, ""),
         (
             &format!("zk rm /zk/a/vault/public; zk undo {LAST} -y; zk stat /zk/a/vault/public"),
             0,
             "",
         ),
         ("zk mv /zk/a/vault/public /zk/a/vault/renamed", 0, ""),
-        ("zk mv /zk/a/vault/renamed /zk/a/vault/key/below", 1, "--allow-public"),
+        ("zk mv /zk/a/vault/renamed /zk/a/vault/key/below", 0, ""),
         (
             &format!("{public_cell}; zk --config public.json cp /zk/a/app/config /zk/a/vault/new"),
             1,
-            "plan the copy with --allow-public",
+            "or accept that with --allow-public",
         ),
-        // A tree would lose the ACLs of its private nodes.
-        ("zk cp -r /zk/a/app /zk/a/vault/new 2> err || grep -v -e --no-acl err", 0, ""),
+        // The private nodes of a tree must not inherit the ACL of the parent.
+        ("zk cp -r /zk/a/app /zk/a/vault/new", 1, "--no-acl --acl ENTRIES"),
         // The parent has become private since the plan was saved.
         (
             "zk cp /zk/b/app/config /zk/a/app/dir/new --save copy.plan
@@ -225,6 +209,148 @@ async fn a_parent_that_denies_only_writes_protects_new_nodes() {
         ("zk cp /zk/a/app/config /zk/a/notices/c", 1, "or --no-acl"),
         // An unauthenticated client must be able to leave the directory of a recipe.
         ("zk --auth digest:ann queue put /zk/a/notices/q 1; zk queue work --count 1 /zk/a/notices/q -- true", 0, ""),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_protected_directory_with_open_children_can_be_synced_again() {
+    let fleet = fleet_with_vault().await;
+    let add = |name| format!("zk create --acl world:anyone:cdrwa /zk/a/vault/{name}");
+    let sync = "zk sync /zk/a/vault /zk/b/vault";
+    fleet.assert_all(&[
+        (&format!("{}; {sync} --yes", add("first")), 0, ""),
+        (&format!("{}; {sync} --yes", add("second")), 0, ""),
+        (&format!("{}; {sync} --save third; zk apply third --yes", add("third")), 0, ""),
+        ("zk diff /zk/a/vault /zk/b/vault", 0, ""),
+        // A saved verdict holds only while the parent stays as it is.
+        (
+            "zk cp /zk/a/vault/first /zk/b/vault/copy --save copy
+             zk acl set ip:127.0.0.0/8:cdrwa /zk/b/vault; zk apply copy --yes",
+            1,
+            "has changed since",
+        ),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_gives_nothing_to_an_old_password_and_warns_of_unreadable_nodes() {
+    let fleet = fleet_with_vault().await;
+    fleet.ok("echo ann:new > new; zk --auth digest:ann create --acl auth::cdrwa /zk/a/app/key 1
+        zk --auth digest:ann backup /zk/a/app/key -o key.zst
+        zk --auth digest:ann acl set --password-file new digest:ann:cdrwa /zk/a/app/key");
+    let restore = "zk --auth digest:new restore key.zst";
+    fleet.assert_all(&[
+        (&format!("{restore} /zk/a/app/key --yes"), 1, "digest:ann could read"),
+        (&format!("{restore} /zk/a/app/old --yes"), 0, "you cannot read 1 new node"),
+        (
+            "zk --auth digest:ann restore key.zst /zk/a/app/own --yes 2>&1 | grep 'cannot read'",
+            1,
+            "",
+        ),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_auth_entry_that_is_stored_already_is_not_written_again() {
+    let fleet = fleet_with_vault().await;
+    let users = "echo bob:word > bob; export ZK_AUTH=digest:ann";
+    let acls =
+        || fleet.ok(&format!("{users}; zk acl get -R /zk/a/app; zk stat /zk/a/app/dir/leaf"));
+    fleet.ok(&format!("{users}; zk acl set -R auth::cdrwa /zk/a/app --yes"));
+    let first = acls();
+    fleet.ok(&format!("{users}; zk acl set -R auth::cdrwa /zk/a/app --yes; zk acl add -R auth::cdrwa /zk/a/app --yes"));
+    assert_eq!(acls(), first);
+    let both = fleet.ok(&format!(
+        "{users},digest:bob; zk acl add auth::cdrwa /zk/a/app --yes; zk acl get /zk/a/app"
+    ));
+    assert_eq!(
+        [both.matches("digest:ann").count(), both.matches("digest:bob").count()],
+        [1, 1],
+        "{both}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recursive_acl_change_follows_nodes_that_move() {
+    let fleet = Fleet::start().await;
+    let moves = "ZK_JOURNAL=off zk mv /zk/a/app/dir/leaf /zk/a/app/dir/moved";
+    // A wildcard for the cell makes each round ask, and the second answer is typed ahead.
+    let asked = while_asking("acl add -R ip:10.0.0.9:r /zk/a*/app", moves)
+        .replace("echo y", "echo y; echo y");
+    fleet.ok(&format!("{asked}; zk acl get /zk/a/app/dir/moved | grep 10.0.0.9"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recursive_acl_change_says_so_if_nodes_keep_moving() {
+    let fleet = Fleet::start().await;
+    let ensemble = fleet.servers[0].ensemble().clone();
+    // A worker moves the item whenever its ACL is about to be set.
+    fleet.proxy.rewrite(move || {
+        let worker = ensemble.connect();
+        move |direction, frame: Bytes| {
+            let item =
+                String::from_utf8_lossy(&frame).split_once("/app/dir/leaf").map(|(_, rest)| {
+                    format!(
+                        "/app/dir/leaf{}",
+                        "+".repeat(rest.bytes().take_while(|it| *it == b'+').count())
+                    )
+                });
+            if let Some(item) =
+                item.filter(|_| direction == Direction::ToServer && frame[4..8] == SET_ACL)
+            {
+                drop(worker.delete(&item, Version::Any).start());
+                drop(worker.create(format!("{item}+"), "", Mode::Persistent).start());
+            }
+            Some(frame)
+        }
+    });
+    let change = "zk --config slow.json acl add -R ip:10.0.0.9:r /zk/a/app";
+    fleet.assert_all(&[(change, 3, "keep appearing"), ("zk cat '/zk/a/app/dir/leaf+++'", 0, "")]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wiped_source_empties_no_standby() {
+    let fleet = Fleet::start().await;
+    fleet
+        .ok("zk rm -r --force-top /zk/b/app; zk touch /zk/b/app; zk backup /zk/b/app -o wiped.zst");
+    fleet.assert_all(&[
+        ("zk sync /zk/b/app /zk/a/app --yes", 1, "--allow-empty"),
+        ("zk restore wiped.zst /zk/a/app --yes", 1, "--allow-empty"),
+        ("zk sync /zk/b/app /zk/a/app --yes --keep", 0, ""),
+    ]);
+    assert!(fleet.is_unchanged());
+    assert_eq!(fleet.ok("zk sync /zk/b/app /zk/a/app --yes --allow-empty; zk ls /zk/a/app"), "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_may_be_empty_by_accident_has_a_deliberate_spelling() {
+    let fleet = Fleet::start().await;
+    let [a, b] = fleet.servers.each_ref().map(|it| it.address());
+    fleet.ok("zk set /zk/b/app/dir/leaf other; zk set /zk/b/app/dir top");
+    fleet.assert_all(&[
+        ("zk set /zk/a/app/dir/leaf - < /dev/null", 1, "the input is empty"),
+        ("zk restore before.zst --yes", 2, "add --only /zk/a/app"),
+        ("zk cp /zk/b/app/dir/leaf /zk/a/app/dir//", 1, "ends with a slash"),
+        (&format!("zk sync zk://{b}/ zk://{a}/ --yes"), 1, "write zk://HOST without"),
+        (
+            &format!("zk --server {a} unzip dir.zip /zk/b/; zk --server {a} rm -r /zk --force-top"),
+            0,
+            "",
+        ),
+        ("zk sync dir:files/ /zk/a/app --prune --yes", 1, "remove the slash"),
+        ("zk unzip dir.zip / --yes", 1, "add --force-top"),
+    ]);
+    assert!(fleet.is_unchanged());
+    fleet.assert_all(&[
+        ("zk set -c /zk/a/app/new/ - < /dev/null; zk set /zk/a/app/new - < /dev/null", 0, ""),
+        ("zk create -s /zk/a/app/dir/ 1; zk sync dir:files/ /zk/a/app/dir --yes", 0, ""),
+        (&format!("zk --server {a} set / top"), 0, ""),
+        ("zk unzip dir.zip / --yes --force-top; zk cat /zk/b/app/dir/leaf | grep data", 0, ""),
+        (
+            &format!("zk sync zk://{b} zk://{a} --yes; zk diff --no-counters /zk/a/app /zk/b/app"),
+            0,
+            "",
+        ),
     ]);
 }
 

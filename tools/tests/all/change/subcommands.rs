@@ -863,9 +863,10 @@ async fn the_undo_of_a_move_asks_if_it_restores_a_consumed_node() {
             ZK_JOURNAL=off zk rm /zk/{cell}/app/moved/leaf"
         ));
         fleet.assert_all(&[
-            ("zk undo 1 --dry-run", 3, "zk mv"),
-            ("zk undo 1 --yes", 1, "zk mv"),
-            (&confirmed("undo 1"), 3, "zk mv"),
+            ("zk undo 1 --dry-run", 3, "moved copy is gone"),
+            ("zk undo 1 --yes", 3, "moved copy is gone"),
+            ("zk stat /zk/a/app/dir/leaf", 1, ""),
+            (&confirmed("undo 1"), 3, "some copies are gone"),
             ("zk undo --list | grep ' mv ' | grep -v partly | grep 'rolled back'", 0, ""),
         ]);
         assert!(fleet.is_unchanged());
@@ -1000,7 +1001,7 @@ async fn an_exclude_that_matches_nothing_stops_a_plan() {
 async fn an_exclude_may_name_a_cell_that_is_down_or_a_file_that_is_no_common_node() {
     let fleet = Fleet::start().await;
     fleet.ok("zk='env ZK_TIMEOUT= zk --config dead.json'; $zk backup /zk --exclude a -o b.zst
-        zk set /zk/b/app/dir/leaf newer; $zk restore b.zst --exclude a --yes
+        zk set /zk/b/app/dir/leaf newer; $zk restore b.zst /zk --exclude a --yes
         mkdir -p files/.git files/zknode.cells/b; touch files/zknode.cells/b/only
         zk sync dir:files /zk/b/app/dir --exclude .git --exclude only --yes");
 }
@@ -1260,7 +1261,7 @@ async fn a_canary_must_have_the_node_and_is_always_checked() {
     Fleet::start().await.assert_all(&[
         ("zk patch '/zk/*/app/config' pool=1 -y --first b --check false", 1, "the check after b"),
         (
-            "zk backup '/zk/*/app' -o all.zst; zk restore all.zst -y --first b --check false",
+            "zk backup '/zk/*/app' -o all.zst; zk restore all.zst / -y --first b --check false",
             1,
             "the check after b",
         ),
@@ -1330,7 +1331,7 @@ async fn a_backup_knows_where_it_came_from() {
         ("zk backup /zk -o zk.zst; zk diff zk.zst /zk/b/app", 2, "several subtrees"),
         ("zk diff /zk all.zst", 2, "several subtrees"),
         (
-            "ZK_CLIENT_LOCAL_CELL=b zk restore local.zst -y; zk stat /zk/a/app/config",
+            "ZK_CLIENT_LOCAL_CELL=b zk restore local.zst --only /zk/a/app -y; zk stat /zk/a/app/config",
             0,
             "1 created",
         ),
@@ -1343,9 +1344,9 @@ async fn a_restore_into_a_recreated_parent_warns_that_it_may_be_a_container() {
     let fleet = Fleet::start().await;
     fleet.ok("zk set /zk/a/app/dir old; zk backup /zk/a/app -o all.zst");
     fleet.assert_all(&[
-        ("zk set /zk/a/app/dir ''; zk restore all.zst -y", 0, "1 set"),
+        ("zk set /zk/a/app/dir ''; zk restore all.zst /zk/a/app -y", 0, "1 set"),
         (
-            "zk rm -r /zk/a/app/dir; zk touch -p /zk/a/app/dir/locks; zk restore all.zst --keep -y",
+            "zk rm -r /zk/a/app/dir; zk touch -p /zk/a/app/dir/locks; zk restore all.zst /zk/a/app --keep -y",
             3,
             "may be a container",
         ),

@@ -145,7 +145,7 @@ async fn the_command_sets_and_restores_nodes_with_negative_versions() {
     for version in [i32::MIN, -2] {
         server.ensemble().set_data_version("/zk/nyc/app/a", version).unwrap();
         run(&["set", "--version", &version.to_string(), "/zk/nyc/app/a", "bad"]);
-        run(&["restore", "saved", "--yes"]);
+        run(&["restore", "saved", "/zk/nyc/app", "--yes"]);
         assert_eq!(conn.get("/zk/nyc/app/a").await.unwrap().data, "good");
     }
 }

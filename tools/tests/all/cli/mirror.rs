@@ -395,7 +395,7 @@ async fn a_restore_leaves_out_copies_whether_they_are_live_or_saved() {
     sites.global.conn.set("/config", "two", zkcells::Version::Any).await.unwrap();
     sites.nyc.shows("two").await;
     let copy = app.get("/config").await.unwrap().stat.czxid;
-    for file in ["before.zst", "site.zst", "all.zst"] {
+    for file in ["before.zst /zk/nyc", "site.zst /zk/nyc", "all.zst /zk"] {
         app.set("/app", "new", zkcells::Version::Any).await.unwrap();
         let (code, _, errors) = sites.run(&format!("restore --yes {file}"));
         assert!(code == Some(0) && errors.contains("copies: /zk/nyc/config\n"), "{file}: {errors}");

@@ -141,7 +141,7 @@ fn saved_paths_are_no_default_target_below_another_chroot() {
     let site = Site::new();
     site.zk("--server HOST/cfg backup /kafka -o kafka", 0);
     assert!(site.zk("--server HOST restore kafka --yes", 2).contains("/cfg/kafka"));
-    site.zk("--server HOST/cfg restore kafka --yes", 0);
+    site.zk("--server HOST/cfg restore kafka --only /kafka --yes", 0);
     site.zk("--server HOST restore kafka /kafka --yes", 0);
 }
 
@@ -238,7 +238,7 @@ fn a_target_with_the_nodes_of_servers_counts_as_an_ensemble_whatever_their_zxids
     site.zk("--server HOST/foreign backup / -o foreign", 0);
     assert!(site.zk("--server HOST/cfg restore foreign / --yes", 2).contains("--force-top"));
     site.zk("--server HOST/cfg backup / -o own", 0);
-    site.zk("--server HOST/cfg restore own --yes", 0);
+    site.zk("--server HOST/cfg restore own --only / --yes", 0);
 }
 
 #[test]
@@ -267,7 +267,10 @@ fn a_backup_records_an_unusable_cell_and_its_restore_skips_that_cell() {
             let printed = site.zk(&format!("backup {path} -o part"), 3);
             assert_eq!(printed.matches("backup /zk/a").count(), 1, "{printed}");
             site.zk("set /zk/nyc/kafka/hosts changed", 0);
-            assert!(site.zk("restore part --yes --partial", 3).contains("the backup is partial"));
+            assert!(
+                site.zk("restore part --only /zk --yes --partial", 3)
+                    .contains("the backup is partial")
+            );
             assert_eq!(site.zk("cat /zk/nyc/kafka/hosts", 0), "k");
             std::fs::remove_file(site.dir.dir.join("part")).unwrap();
         }
@@ -330,7 +333,7 @@ fn a_copy_of_the_list_of_cells_does_not_lock_its_target() {
     site.zk("--server HOST backup /foreign -o before", 0);
     for backup in ["cells", "gateway --exclude zk/all"] {
         site.zk(&format!("--server HOST restore {backup} /foreign --yes"), 0);
-        site.zk("--server HOST restore before --yes", 0);
+        site.zk("--server HOST restore before --only /foreign --yes", 0);
         site.zk("--server HOST diff before /foreign", 0);
     }
 }
@@ -351,18 +354,20 @@ fn a_cell_that_the_source_lacks_is_not_deleted_without_force() {
     site.zk("--server HOST create -p /zk/nyc/hosts", 0);
     site.zk("backup zk://HOST/zk -o real", 0);
     site.configure_a(json!({"addrs": "HOST", "root": "/foreign"}));
-    for line in ["restore older", "restore real", "sync older /zk", "sync zk://HOST/zk /zk"] {
+    for line in
+        ["restore older /zk", "restore real --only /zk", "sync older /zk", "sync zk://HOST/zk /zk"]
+    {
         let refusal = site.zk(&format!("{line} --yes"), 2);
         assert!(refusal.contains("the source lacks this cell"), "{line}: {refusal}");
         assert!(refusal.contains("add --exclude a to"), "{line}: {refusal}");
     }
-    site.zk("restore older --exclude a --yes", 0);
-    site.zk("restore older --keep --yes", 0);
+    site.zk("restore older /zk --exclude a --yes", 0);
+    site.zk("restore older /zk --keep --yes", 0);
     site.zk("stat /zk/a/a", 0);
     assert!(site.zk("restore older --force-top", 1).contains("delete  /zk/a"));
 
     site.configure_a(json!("127.0.0.1:1"));
-    assert!(site.zk("restore older --yes", 2).contains("--exclude a"), "it needs no connection");
+    assert!(site.zk("restore older", 2).contains("--exclude a"), "it needs no connection");
     let refusal = site.zk("sync /zk zk://GATEWAY/zk --exclude a --dry-run", 2);
     assert!(refusal.contains("--exclude all --exclude sjc"), "{refusal}");
 }
@@ -391,7 +396,7 @@ fn a_restore_does_not_need_an_excluded_cell() {
     site.zk("backup /zk -o all", 0);
     for entry in [json!({"addrs": "127.0.0.1:1", "root": "/foreign"}), json!("HOST")] {
         site.configure_a(entry);
-        site.zk("restore all --exclude a --yes", 0);
+        site.zk("restore all /zk --exclude a --yes", 0);
     }
 }
 
@@ -404,7 +409,7 @@ fn a_restore_does_not_create_a_deleted_root_beside_other_nodes() {
         site.configure_a(json!({"addrs": addrs, "root": root}));
         for path in ["/zk/a", "/zk/a/b/c"] {
             let file = files.next().unwrap();
-            let restore = format!("restore {file} --yes");
+            let restore = format!("restore {file} --only {path} --yes");
             site.zk(&format!("backup {path} -o {file}"), 0);
             site.zk("--server HOST rm -r /apps/a", 0);
             assert!(site.zk(&restore, 1).contains("root is missing"));
@@ -440,10 +445,10 @@ fn cells_that_overlap_are_not_restored_together() {
     let site = Site::new();
     site.zk("backup /zk --exclude sjc -o all", 0);
     site.zk("set /zk/nyc/kafka/hosts changed", 0);
-    for line in ["restore all --yes", "restore all --keep --yes", "sync all /zk --yes"] {
+    for line in ["restore all", "restore all /zk --keep --yes", "sync all /zk --yes"] {
         assert!(site.zk(line, 2).contains("--exclude nyc"));
     }
-    assert!(site.zk("restore all --exclude nyc --yes", 0).contains("done: 1 set"));
+    assert!(site.zk("restore all --only /zk --exclude nyc --yes", 0).contains("done: 1 set"));
 }
 
 #[test]

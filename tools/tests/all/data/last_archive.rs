@@ -77,6 +77,23 @@ async fn the_file_is_replaced_after_ordinary_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn new_matches_in_an_old_directory_are_no_wipe() {
+    for (command, _) in COMMANDS {
+        let a = server(r#"{"/runs/monday": "1"}"#).await;
+        let work = Workdir::new("{}");
+        configure(&work, "one", &[&a]);
+        let command = command.replace("PATH", "/zk/a/runs/*");
+        zk(&work, "one", &command, 0);
+        zk(&work, "one", "rm /zk/a/runs/monday", 0);
+        zk(&work, "one", "create /zk/a/runs/tuesday 2", 0);
+        zk(&work, "one", &command, 0);
+        zk(&work, "one", "rm -r --force-top /zk/a/runs", 0);
+        zk(&work, "one", "create -p /zk/a/runs/wednesday 3", 0);
+        assert!(zk(&work, "one", &command, 3).contains("has lost all saved subtrees"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_partial_zip_file_needs_partial() {
     let a = server(TREE).await;
     let work = Workdir::new("{}");

@@ -92,7 +92,7 @@ async fn copies_plans_and_backups_get_every_node() {
             "apply sync.plan --yes",
             "mv /zk/nyc/copy /zk/nyc/moved --yes",
             "rm -r /zk/nyc/app --yes --force-top",
-            "restore app.zst --yes",
+            "restore app.zst /zk/nyc/app --yes",
             "diff -r /zk/nyc/app /zk/nyc/moved",
         ] {
             let mut zk = workdir.zk(&command.split(' ').collect::<Vec<_>>());

@@ -34,12 +34,18 @@ impl Ui {
 
     /// `option` is `--config` or `--server`.
     async fn start_with(option: &str) -> Ui {
+        Ui::start_with_settings(option, json!({})).await
+    }
+
+    /// The cell `nyc` has the `settings`.
+    async fn start_with_settings(option: &str, mut settings: Value) -> Ui {
         let tree = json!({ "/zk/nyc/app/config": "old", "/zk/sjc/app": "" });
         let server = Server::memory().with_tree(tree.to_string()).unwrap();
         let server = server.bind("127.0.0.1:0").await.unwrap();
         let servers = server.connect_string();
         let dir = TempDir::new().unwrap();
-        let config = json!({ "nyc": servers, "sjc": servers });
+        settings["addrs"] = json!(servers);
+        let config = json!({ "nyc": settings, "sjc": servers });
         std::fs::write(dir.path().join("my cells"), config.to_string()).unwrap();
         let mut command = Command::new(ZK);
         command
@@ -394,6 +400,18 @@ async fn a_new_node_is_no_more_open_than_its_parent() {
             assert_eq!(ui.admin.acl(format!("/zk/nyc/{path}")).await.unwrap().0, expected);
         }
     }
+}
+
+#[tokio::test]
+async fn the_default_acl_of_a_cell_opens_no_node_below_a_private_parent() {
+    let ui = Ui::start_with_settings("--config", json!({ "acl": "world" })).await;
+    let private = vec![Acl::new(Perms::ALL, "ip", "127.0.0.1")];
+    ui.admin.set_acl("/zk/nyc/app", private, Version::Any).await.unwrap();
+    let (status, reply) = ui.send("PUT /v1/zk/nyc/app/key", "word").await;
+    assert!((400..500).contains(&status), "{status} {reply}");
+    assert!(reply.to_string().contains("zk create --acl"), "{reply}");
+    assert_eq!(ui.admin.exists("/zk/nyc/app/key").await.unwrap(), None);
+    assert_eq!(ui.send("PUT /v1/zk/nyc/open", "word").await.0, 200);
 }
 
 #[tokio::test]

@@ -59,6 +59,7 @@ pub(crate) async fn update(
         planner.add_nodes(&paths, Parents::Irrelevant, &mut edit_of).await;
         report_missing(&planner, &missing, paths.len())?;
         require_names(&mut planner, pattern.as_ref(), &paths, &missing);
+        planner.check_repeat(context, compute)?;
         planner.execute(context).await?;
     }
     Ok(planner.applied().is_some())
@@ -117,11 +118,36 @@ pub(crate) struct Put {
     pub(crate) stays_open: bool,
     /// Whether only a wildcard has led to the node.
     pub(crate) is_match: bool,
+    /// Whether the data was read from standard input or a file, which a failed command leaves empty.
+    pub(crate) is_input: bool,
+}
+
+/// Fails if the empty input of a command would erase the data of the node `path`, which is `found`.
+pub(crate) fn check_input(path: &ZkPath, found: &Found, input: &[u8]) -> Result<(), Error> {
+    let has_data = match found {
+        Found::Node(node) => !node.data.is_empty(),
+        Found::Unreadable(_) => true,
+        Found::Missing => false,
+    };
+    if !has_data || !input.is_empty() {
+        return Ok(());
+    }
+    let why = "the input is empty, perhaps after a failed command, so nothing was changed; \
+               to erase the data, use zk set PATH ''";
+    Err(Error::new("", path, ErrorKind::BadData).with_detail(why))
 }
 
 impl Put {
     pub(crate) fn new(path: ZkPath, data: Bytes) -> Self {
-        Put { path, data, acl: Vec::new(), checked: None, stays_open: false, is_match: false }
+        Put {
+            path,
+            data,
+            acl: Vec::new(),
+            checked: None,
+            stays_open: false,
+            is_match: false,
+            is_input: false,
+        }
     }
 
     /// Fails if the data is protected, and `found` is not the node whose ACL was checked.
@@ -255,6 +281,9 @@ impl<'a> Puts<'a> {
         let mut edit_of = |position: usize, path: &ZkPath, found| {
             let Some(put) = unplanned.get(position) else { return Ok(None) };
             put.check_protection(&found)?;
+            if put.is_input {
+                check_input(path, &found, &put.data)?;
+            }
             match (found, rules.if_missing) {
                 (Found::Node(before), _) => Ok(rules
                     .replace(put, before)?
@@ -281,21 +310,30 @@ impl<'a> Puts<'a> {
     }
 }
 
+/// The data of an argument.
+pub(crate) enum Value {
+    Typed(Bytes),
+    /// It was read from standard input.
+    Input(Bytes),
+}
+
 /// Writes `data` to all `matches`. A plain path is written even if it has that data.
 pub(crate) async fn put_to_matches(
     context: &mut Context,
     mut planner: Planner<'_>,
     matches: Matches,
-    data: Bytes,
+    data: Value,
     mut rules: PutRules,
 ) -> Result<(), Stop> {
     rules.writes_equal = !matches.is_pattern;
+    let is_input = matches!(data, Value::Input(_));
+    let (Value::Typed(data) | Value::Input(data)) = data;
     let (named, pattern) = (matches.named.clone(), matches.pattern.clone());
     let paths = planner.paths_of(matches);
     let mut puts = Puts { matched: (pattern, paths.clone()), ..Puts::new(planner, rules) };
     for path in paths {
         let is_match = !named.contains(&path);
-        puts.add(Put { is_match, ..Put::new(path, data.clone()) }).await;
+        puts.add(Put { is_match, is_input, ..Put::new(path, data.clone()) }).await;
     }
     puts.write(context).await
 }

@@ -14,8 +14,8 @@ use zkcells::internal::{Rebase, if_exists};
 use zkcells::tree::{Entry, ScanOptions, depth_first};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath};
 use zkcells_change::executor::Consent;
+use zkcells_change::origins::SourceParent;
 use zkcells_change::rollout::{Edit, EditState, Plan, Reversal, Rollout};
-use zkcells_change::rules::AclOrigin;
 use zkcells_change::trees::cell_root;
 use zkcells_change::{SyncOptions, may_be_container};
 use zkcells_data::inspect::item::Item;
@@ -23,7 +23,7 @@ use zkcells_data::offline::{Deletion, History, OfflineConn, OfflineOptions, Poin
 use zkcells_data::sources::Source as _;
 
 use super::excludes::remove_copies;
-use super::guards::GuardArgs;
+use super::guards::{CopyKind, GuardArgs};
 use super::{ChangeKind, PlanArgs, Planner, report};
 use crate::context::Context;
 use crate::exit::Stop;
@@ -65,7 +65,7 @@ pub(crate) async fn restore(
         return Err(Stop::usage("--deleted", "choose a deletion or a time with --at, not both"));
     }
     let to_live = Rebase::new(saved_top, top.clone());
-    let mut files = ServerFiles { directory, options, to_live, guards };
+    let mut files = ServerFiles { directory, options, to_live, guards, parent: SourceParent::Open };
     let mut nodes = if has_start_point {
         files.all_deleted(context).await?
     } else {
@@ -76,16 +76,21 @@ pub(crate) async fn restore(
     }
     // Children come first, as in a recursive delete.
     nodes.sort_by(|one, other| depth_first(&other.path, &one.path));
-    // The restore is planned as the undo of an imaginary rollout that has deleted all these nodes.
-    let deletes =
-        Rollout::with_state(nodes.into_iter().map(Edit::Delete).collect(), EditState::Applied);
     let consent = Consent { always_asks: true, ..Consent::default() };
     let kind = ChangeKind {
         consent,
-        acl_origin: guards.public.origin(AclOrigin::InPlace),
+        acl_origin: guards.public.origin(),
+        copy_kind: CopyKind::Deleted,
         ..ChangeKind::of(text)
     };
     let mut planner = Planner::new(context, conn.clone(), args, kind);
+    planner.origins().set_parent(&top, &files.parent);
+    for node in &nodes {
+        planner.origins().add(&node.path, &node.acl);
+    }
+    // The restore is planned as the undo of an imaginary rollout that has deleted all these nodes.
+    let deletes =
+        Rollout::with_state(nodes.into_iter().map(Edit::Delete).collect(), EditState::Applied);
     planner.pin(std::slice::from_ref(&top)).await;
     let cell = cell_root(context.namespace(), &top);
     let saved_cell = place_of(context, &cell).and_then(|place| place.server_path);
@@ -139,6 +144,8 @@ struct ServerFiles<'a> {
     /// Leads from the subtree on the server to the path that the user has named.
     to_live: Rebase,
     guards: GuardArgs,
+    /// The parent of the subtree at the point that was read last.
+    parent: SourceParent,
 }
 
 impl ServerFiles<'_> {
@@ -151,9 +158,10 @@ impl ServerFiles<'_> {
     }
 
     /// Returns the persistent nodes of the subtree at `options.at`, and the zxid of that point.
-    async fn read(&self) -> Result<(Vec<Entry>, i64), Error> {
+    async fn read(&mut self) -> Result<(Vec<Entry>, i64), Error> {
         let tree = saved::open(self.directory, &self.options)?;
         self.guards.check_consistency(&tree, &SyncOptions::default())?;
+        self.parent = SourceParent::read_from(&tree, self.to_live.from()).await;
         let mut entries = tree
             .entries(vec![self.to_live.from().clone()], ScanOptions::default().including_acls());
         let mut nodes = Vec::new();
@@ -195,7 +203,7 @@ impl ServerFiles<'_> {
         context: &mut Context,
         chosen: Option<i64>,
     ) -> Result<Vec<Entry>, Stop> {
-        let top = self.to_live.to();
+        let top = &self.to_live.to().clone();
         let (deletions, gap) =
             Deletion::find_all(self.directory, &self.options, self.to_live.from())?;
         match gap {

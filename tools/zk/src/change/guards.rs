@@ -10,6 +10,9 @@ use std::time::Duration;
 use indicatif::DecimalBytes;
 use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_change::SyncOptions;
+use zkcells_change::access::{Exposure, Opened};
+use zkcells_change::new_acls::ADVICE;
+use zkcells_change::origins::needs_source_acls;
 use zkcells_change::rules::AclOrigin;
 use zkcells_data::archive::{Cut, CutOptions};
 use zkcells_data::sources::{Consistency, Source};
@@ -39,18 +42,60 @@ pub(crate) struct GuardArgs {
     pub(crate) public: PublicArgs,
 }
 
-/// The option that lets a copy open data to clients that have not authenticated.
+/// The option that lets a copy open data to other clients.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct PublicArgs {
-    /// Keep the source's ACLs even if that makes a protected node public, or creates a public node below a protected one
+    /// Allow other clients to gain access: to a protected node, to protected data, or below a protected parent
     #[arg(long)]
     allow_public: bool,
 }
 
 impl PublicArgs {
-    /// Returns where the ACLs of the copy come from, if that is `usual` without the option.
-    pub(crate) fn origin(self, usual: AclOrigin) -> AclOrigin {
-        if self.allow_public { AclOrigin::Requested } else { usual }
+    /// Returns where the ACLs of the copy come from.
+    pub(crate) fn origin(self) -> AclOrigin {
+        if self.allow_public { AclOrigin::Requested } else { AclOrigin::Copied }
+    }
+}
+
+/// What a change copies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum CopyKind {
+    #[default]
+    Nothing,
+    /// Nodes without their descendants.
+    Nodes,
+    Trees,
+    /// Deleted nodes from a server's logs, which can have only their old ACLs.
+    Deleted,
+    /// Whatever a saved plan has.
+    Saved,
+}
+
+impl CopyKind {
+    /// Returns how to go on after the refusal of `exposure`. No way leads through an ACL that is more open.
+    pub(crate) fn advice(self, exposure: &Exposure) -> &'static str {
+        match (self, exposure.opened) {
+            (CopyKind::Nothing, _) => ADVICE,
+            (CopyKind::Saved, _) => "make the plan again",
+            (CopyKind::Deleted, _) => {
+                "to give the nodes another ACL, restore them with --at, --only, --keep, --no-acl and --acl; \
+                 or accept that with --allow-public"
+            }
+            (_, Opened::ExistingNode) => {
+                "leave it out with --exclude, keep its ACL with --no-acl, or accept that with --allow-public"
+            }
+            (_, Opened::CopiedData) => {
+                "state the ACL of new nodes with --acl, restrict an existing one with zk acl set, \
+                 or accept that with --allow-public"
+            }
+            (CopyKind::Nodes, Opened::NewCopy) => {
+                "add --allow-public to accept that, or --no-acl to let it inherit an ACL"
+            }
+            // With `--no-acl` alone, the private nodes of a tree would get the ACL of the parent, too.
+            (_, Opened::NewCopy | Opened::NewNode) => {
+                "state the ACL of the new nodes with --no-acl --acl ENTRIES, or accept that with --allow-public"
+            }
+        }
     }
 }
 
@@ -73,7 +118,7 @@ impl GuardArgs {
         options: &SyncOptions,
         progress: Progress,
     ) -> Result<Cut<'a>, Error> {
-        let cut_options = CutOptions { no_acl: !options.aspects.acl, base: None };
+        let cut_options = CutOptions { no_acl: !needs_source_acls(options), base: None };
         let cut = Cut::take(source, cut_options, || progress.add(1)).await?;
         drop(progress);
         if cut.is_interrupted() && !self.allow_inconsistent {

@@ -16,20 +16,24 @@ use zkcells::tree::Entry;
 use zkcells::{Acl, CellName, Conn, ConnExt as _, Error, ErrorKind, Node, Stat, ZkPath};
 use zkcells_change::executor::{Consent, Proposal};
 use zkcells_change::fields::FieldName;
-use zkcells_change::journal::Change;
+use zkcells_change::journal::{Change, Header, Journal, Kind};
 use zkcells_change::new_acls::{NewAcls, read_parent_acls};
-use zkcells_change::rollout::{Edit, Plan, PlanAge, add_acls_to_sets, missing_ancestors};
+use zkcells_change::origins::Origins;
+use zkcells_change::rollout::{Edit, Plan, PlanAge, Rollout, add_acls_to_sets, missing_ancestors};
 use zkcells_change::rules::AclOrigin;
+use zkcells_change::slashes::{FinalSlash, Slashed};
 use zkcells_change::{Depth, Fingerprint};
 
-use super::PlanArgs;
 use super::canaries::{self, Unchanged};
+use super::data::Compute;
 use super::draft::Draft;
+use super::guards::CopyKind;
 use super::identity::{self, Pins};
 use super::new_parents::{NewParents, Parents};
-use super::report::View;
+use super::report::{UNLESS_IT_APPENDS, View};
 use super::targets::{Matches, cell_of, has_cell_wildcard};
 use super::terminal::{self, Approved, Executed};
+use super::{PlanArgs, earlier_runs};
 use crate::context::Context;
 use crate::copy_advice::name_source;
 use crate::exit::{PARTIAL, Stop};
@@ -73,8 +77,8 @@ impl Parents {
 enum State {
     /// The first state, and the state after a conflict that is retried. Only `execute` leaves it.
     NeedsAttempt,
-    /// The nodes are as this plan wants them.
-    Applied(Plan),
+    /// The nodes are as the plan of this rollout wants them.
+    Applied(Rollout),
     /// The plan was only shown, or has failed.
     NotApplied,
 }
@@ -89,12 +93,14 @@ pub(crate) struct ChangeKind {
     pub(crate) stated_acl: Vec<Acl>,
     /// Where the other ACLs come from.
     pub(crate) acl_origin: AclOrigin,
-    /// The arguments that select whole subtrees to delete, move, overwrite or change, as they were typed.
-    pub(crate) subtrees: Vec<String>,
+    /// Whether the arguments select whole subtrees, so that a final slash needs a review even if the plan only creates.
+    pub(crate) selects_subtrees: bool,
     /// Whether the connection leads to the quotas of the paths.
     pub(crate) is_for_quotas: bool,
-    /// Whether the nodes that [`Planner::add_nodes`] creates are copies, whose missing parents may inherit an ACL.
-    pub(crate) creates_copies: bool,
+    /// What it copies. The missing parents of copies may inherit an ACL.
+    pub(crate) copy_kind: CopyKind,
+    /// Whether it is a patch that would change its own result again.
+    pub(crate) is_by_position: bool,
     /// Whether a failure in a mirror's read-only copy says where to write instead. That would mislead if the change
     /// also reads nodes that it does not write.
     pub(crate) names_mirror_sources: bool,
@@ -120,6 +126,7 @@ pub(crate) struct Planner<'a> {
     new_acls: NewAcls,
     /// Whether data is copied without its ACLs, so that the plan must mask all values.
     drops_acls: bool,
+    origins: Arc<Origins>,
     /// Which cells without edits already have the change.
     unchanged: Unchanged,
     /// The paths that a delete with a check spells out, and that may be gone already.
@@ -159,6 +166,7 @@ impl<'a> Planner<'a> {
             kind,
             new_acls,
             drops_acls: false,
+            origins: Arc::default(),
             unchanged: Unchanged::IfNodeExists,
             named_deletes: Vec::new(),
             deleted_below: Vec::new(),
@@ -186,6 +194,25 @@ impl<'a> Planner<'a> {
         self.drops_acls = true;
     }
 
+    /// Returns what the sources of the copies allow, so that more can be added.
+    pub(crate) fn origins(&mut self) -> &mut Origins {
+        Arc::make_mut(&mut self.origins)
+    }
+
+    /// Fails if the plan repeats the patch `compute` of an earlier run, and would apply it twice.
+    pub(super) fn check_repeat(
+        &self,
+        context: &Context,
+        compute: Compute<'_>,
+    ) -> Result<(), Error> {
+        if !self.kind.is_by_position {
+            return Ok(());
+        }
+        let mut header = Header::new(self.title(context), Kind::of(&self.draft.plan));
+        header.arguments = Some(context.arguments.hash);
+        earlier_runs::check_repeat(context, &header, &self.draft.plan, compute)
+    }
+
     /// Notes that the only write is blind because its node [is busy](Self::is_busy).
     ///
     /// That is not worth a prompt, because an undo would leave such a node alone anyway.
@@ -200,7 +227,12 @@ impl<'a> Planner<'a> {
 
     /// Returns the plan if it was applied. Its sequential nodes have their numbers.
     pub(crate) fn applied(&self) -> Option<&Plan> {
-        if let State::Applied(plan) = &self.state { Some(plan) } else { None }
+        self.rollout().map(Rollout::plan)
+    }
+
+    /// Returns the rollout of the [applied](Self::applied) plan.
+    pub(crate) fn rollout(&self) -> Option<&Rollout> {
+        if let State::Applied(rollout) = &self.state { Some(rollout) } else { None }
     }
 
     /// Notes that the change deletes `nodes`, so that a cell which lacks them already has it.
@@ -407,7 +439,7 @@ impl<'a> Planner<'a> {
         // the creates are then collected, and added after the loop.
         let names_parents = paths.iter().any(|path| missing.contains(path));
         let mut creates = Vec::new();
-        let rule_of_copies = self.kind.creates_copies.then(|| self.new_acls());
+        let rule_of_copies = (self.kind.copy_kind != CopyKind::Nothing).then(|| self.new_acls());
         let mut new_parents = NewParents::new(missing, parents, rule_of_copies);
         for (position, path) in paths.iter().enumerate() {
             let Some(node) = read else { break };
@@ -543,7 +575,7 @@ impl<'a> Planner<'a> {
         }
         let (proposal, view) = self.propose(context, draft).await?;
         match terminal::execute(context, &self.conn, proposal, view, self.args).await? {
-            Executed::Applied(plan, _) => self.state = State::Applied(plan),
+            Executed::Applied(rollout, _) => self.state = State::Applied(rollout),
             Executed::NotApplied => {}
             Executed::Conflict(plan, err)
                 if !left_out.is_empty() || self.start.elapsed() > context.timeout =>
@@ -565,7 +597,10 @@ impl<'a> Planner<'a> {
             } else {
                 "this plan needs --partial"
             };
-            print_message(format!("left out: {}; {advice}", left_out.join(" ")));
+            let is_journaled = !self.args.no_undo && matches!(Journal::from_env(), Ok(Some(_)));
+            let may_repeat_edits = self.args.partial && self.kind.is_by_position && !is_journaled;
+            let caveat = if may_repeat_edits { UNLESS_IT_APPENDS } else { "" };
+            print_message(format!("left out: {}; {advice}{caveat}", left_out.join(" ")));
         }
         Ok(())
     }
@@ -580,6 +615,7 @@ impl<'a> Planner<'a> {
     async fn propose(&mut self, context: &Context, draft: Draft) -> Result<(Proposal, View), Stop> {
         let Draft { mut plan, mut cells, canary_paths, reads, mut view, read_nodes, .. } = draft;
         view.named_fields.clone_from(&self.kind.named_fields);
+        view.copy_kind = self.kind.copy_kind;
         let mut schedule = self.args.schedule();
         let canaries = canaries::Candidates {
             conn: &*self.conn,
@@ -611,6 +647,7 @@ impl<'a> Planner<'a> {
             && view.notes.is_empty()
             && plan.is_single_write();
         let mut change = Change::new(self.title(context), plan);
+        change.header.arguments = Some(context.arguments.hash);
         change.header.schedule = schedule;
         change.header.is_for_quotas = self.kind.is_for_quotas;
         change.header.is_partial = context.exit_code() == PARTIAL;
@@ -626,16 +663,25 @@ impl<'a> Planner<'a> {
         for cell in first_paths.iter().map(|path| cell_of(path.as_str())) {
             change.rollout.set_pin(cell, self.pins.get(cell).cloned().unwrap_or_default());
         }
-        let mut proposal = Proposal::new(change);
+        let mut proposal = Proposal::new(change, self.new_acls());
         proposal.consent = self.kind.consent;
         proposal.consent.accepts_no_journal = view.is_routine;
-        proposal.namespace = self.namespace();
-        proposal.subtrees = self.kind.subtrees.iter().map(|it| address::path(it).into()).collect();
-        proposal.parent_acls = draft.parent_acls;
-        proposal.acls_of_copies = self.kind.creates_copies.then(|| self.new_acls());
+        proposal.new_acls.known = draft.parent_acls;
+        proposal.origins = self.origins.clone();
+        proposal.final_slashes = self.final_slashes(context);
         let is_small = (1..=MAX_SMALL_NODES).contains(&read_nodes);
         proposal.age = if is_small { PlanAge::JustRead } else { PlanAge::Recent };
         Ok((proposal, view))
+    }
+
+    /// Returns the final slashes of the arguments, unless the user has allowed them.
+    fn final_slashes(&self, context: &Context) -> Vec<FinalSlash> {
+        let mut slashes = context.arguments.final_slashes(self.kind.selects_subtrees);
+        // The quota of a root is stored below it, but is no other node's.
+        if self.kind.consent.accepts_tops || self.kind.is_for_quotas {
+            slashes.retain(|slash| slash.names != Slashed::Root);
+        }
+        slashes
     }
 
     /// Returns the title of the change in the journal.

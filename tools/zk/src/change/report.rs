@@ -6,8 +6,9 @@
 use std::collections::{BTreeMap, HashMap};
 
 use zkcells::{Error, ZkPath};
+use zkcells_change::executor::Execution;
 use zkcells_change::fields::FieldName;
-use zkcells_change::journal::{Change, ChangeId, Schedule};
+use zkcells_change::journal::{ChangeId, Schedule};
 use zkcells_change::plans::{self, Group, Length, Masking};
 use zkcells_change::rollout::{
     CellOutcome, CellPlan, CellReport, Edit, MAX_PROBLEMS, Plan, Rollout, waves,
@@ -15,6 +16,7 @@ use zkcells_change::rollout::{
 use zkcells_data::inspect::item::Item;
 use zkcells_wire::quota::LIMITS_NODE;
 
+use super::guards::CopyKind;
 use super::targets::cell_of;
 use crate::context::Context;
 use crate::exit::Stop;
@@ -31,14 +33,24 @@ const MAX_PRINTED_PROBLEMS: usize = 10;
 /// The most waves that a plan lists.
 const MAX_WAVES: usize = 12;
 
-/// Returns the end of a message about a `change` that is partly applied.
+/// Follows the advice to repeat a command if there is no journal, which would refuse a repeat that appends twice.
+pub(super) const UNLESS_IT_APPENDS: &str = " (unless it appends or removes by position)";
+
+/// Returns the end of a message about a change that is partly applied.
 ///
-/// A repeated move would find its copies in the way, and a repeated rollout could not roll back the cells that it has written.
-pub(super) fn repeat_advice(change: &Change) -> &'static str {
-    if change.rollout.plan().is_move || !change.header.schedule.waves.is_empty() {
-        return "";
+/// A repeated move would find its copies in the way, and a repeated rollout could not roll back the cells that it has
+/// written. A transaction or a single write may be applied already, and its repeat could create a second sequential node.
+pub(super) fn repeat_advice(Execution { change, can_be_undone, .. }: &Execution) -> String {
+    let plan = change.rollout.plan();
+    if plan.is_move
+        || plan.is_atomic()
+        || plan.is_single_write()
+        || !change.header.schedule.waves.is_empty()
+    {
+        return String::new();
     }
-    "; to finish, repeat the original command (unless it appends)"
+    let caveat = if *can_be_undone { "" } else { UNLESS_IT_APPENDS };
+    format!("; to finish, repeat the original command{caveat}")
 }
 
 /// What is shown besides a plan, and what is left out of it.
@@ -65,6 +77,8 @@ pub(crate) struct View {
     pub(crate) named_fields: Vec<FieldName>,
     /// How to apply the plan without a terminal, if adding `--yes` is not enough.
     pub(crate) yes_advice: Option<String>,
+    /// What the change copies, which decides the advice if it would open a node.
+    pub(crate) copy_kind: CopyKind,
 }
 
 impl View {

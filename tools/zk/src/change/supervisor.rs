@@ -15,7 +15,7 @@ use zkcells_change::rollout::{CellPlan, Rollout, RolloutReport, Supervisor};
 use super::identity::first_paths;
 use super::report::{View, repeat_advice};
 use super::targets::cell_of;
-use crate::child::cells::give_cells;
+use crate::child::cells::{give_cells, give_zk_paths};
 use crate::child::job::Job;
 use crate::sys::command;
 use crate::term::describe::counted;
@@ -77,7 +77,10 @@ impl Drop for Running<'_> {
         print_message(match (change.header.undoes.or(rolling_back), id) {
             (Some(id), _) => format!("interrupted; zk undo {id}{server} rolls back the rest"),
             (None, Some(id)) if *can_be_undone => {
-                format!("interrupted; zk undo {id}{server} rolls back{}", repeat_advice(change))
+                format!(
+                    "interrupted; zk undo {id}{server} rolls back{}",
+                    repeat_advice(self.execution)
+                )
             }
             _ => {
                 let writes = counted(self.progress.count(), "write");
@@ -148,6 +151,10 @@ impl Checker {
             .env("ZK_CELLS", cells)
             .stdin(Stdio::null())
             .stdout(std::io::stderr());
+        // The paths of a saved plan or a transaction are not on the command line.
+        if !cells.is_empty() {
+            give_zk_paths(&mut shell);
+        }
         // After a timeout or a signal, dropping the job kills all its processes.
         let mut job = Job::spawn_without_forwarding(&mut shell)
             .map_err(|err| format!("cannot be run: {err}"))?;

@@ -12,12 +12,12 @@ use zkcells::tree::{Aspects, ScanOptions};
 use zkcells::{Address, Cells, Error, ErrorKind, ZkPath};
 use zkcells_change::SyncOptions;
 use zkcells_change::executor::Consent;
-use zkcells_change::rules::AclOrigin;
+use zkcells_change::origins::SourceParent;
 use zkcells_data::PathFilter;
 use zkcells_data::sources::{Source as _, compared_scope, is_above_cells};
 
 use super::excludes::check_excludes;
-use super::guards::GuardArgs;
+use super::guards::{CopyKind, GuardArgs};
 use super::targets::{self, LastName, Matches};
 use super::trees::TreeCopy;
 use super::{ChangeKind, NewAclArgs, PlanArgs, Planner};
@@ -32,7 +32,7 @@ use crate::term::names::{display_name, is_node};
 use crate::term::prompt;
 
 const TOP_ADVICE: &str = "name a node below it, or use --keep or --force-top";
-const RESTORE_ADVICE: &str = "leave out the target to restore it in place, name a node below it, or use --keep or --force-top";
+const RESTORE_ADVICE: &str = "restore it in place with --only and no target, name a node below it, or use --keep or --force-top";
 
 /// The options that `zk sync` and `zk restore` have in common.
 #[derive(Debug, clap::Args)]
@@ -46,6 +46,9 @@ pub(crate) struct SyncFlags {
     /// Allow replacing or deleting a whole cell or ensemble, or restoring a backup inside itself
     #[arg(long)]
     force_top: bool,
+    /// Delete nodes even if the source is empty: a root without persistent children, or a directory without files
+    #[arg(long)]
+    pub(crate) allow_empty: bool,
     /// Without credentials: leave protected nodes open to all clients while they are written
     #[arg(long)]
     open_temporarily: bool,
@@ -79,14 +82,11 @@ impl SyncFlags {
 }
 
 /// Plans `copy` to `target`, or to the matches of its `text`, and executes that.
-///
-/// `typed_source` is the argument that selects the nodes of the source, if there is one.
 pub(crate) async fn apply(
     context: &mut Context,
     copy: TreeCopy<'_>,
     target: &Location,
     text: &str,
-    typed_source: Option<&str>,
     flags: &SyncFlags,
 ) -> Result<(), Stop> {
     let conn = target.shared_conn().ok_or_else(|| not_a_node(text))?;
@@ -94,19 +94,15 @@ pub(crate) async fn apply(
     let is_one_tree = matches.is_none() && copy.source.as_directory().is_none();
     let consent =
         Consent { always_asks: true, accepts_tops: flags.force_top, ..Consent::default() };
-    let usual = if copy.source.as_directory().is_some() {
-        // A file has an ACL only if zknode.acls states one.
-        AclOrigin::Requested
-    } else if copy.is_restore && matches.is_none() && is_saved_path(context, copy.source, target) {
-        AclOrigin::InPlace
-    } else {
-        AclOrigin::Copied
-    };
+    let is_in_place = matches.is_none()
+        && copy.source.conn().is_none()
+        && is_saved_path(context, copy.source, target);
     let kind = ChangeKind {
         consent,
         stated_acl: flags.new_acl.parse()?,
-        acl_origin: flags.guards.public.origin(usual),
-        subtrees: typed_source.into_iter().chain([text]).map(String::from).collect(),
+        acl_origin: flags.guards.public.origin(),
+        copy_kind: CopyKind::Trees,
+        selects_subtrees: true,
         ..ChangeKind::of(text)
     };
     let mut planner = Planner::new(context, conn.clone(), &flags.plan, kind);
@@ -134,13 +130,38 @@ pub(crate) async fn apply(
     for path in paths.iter().filter(|_| !address::is_address(text)) {
         check_overlap(context, copy.source, &Scope::new([path.clone()]))?;
     }
+    // A file has an ACL only if zknode.acls states one.
+    planner.origins().states_acls = copy.source.as_directory().is_some();
     copy.plan(context, &mut planner, &paths).await?;
+    if is_in_place {
+        accept_top_level_roots(&mut planner, copy.source, target);
+    }
     check_excludes(&mut planner, copy.source, &paths, &flags.filter.exclude, flags.plan.confirm)
         .await?;
     if flags.plan.confirm.dry_run && !planner.plan().is_empty() {
         context.count_difference();
     }
     planner.run(context).await.map(drop)
+}
+
+/// Lets the subtrees of `backup` return to their saved paths if these are directly below the root of a cell.
+///
+/// Such a root is often protected, and a backup of the subtree cannot show whether it was.
+fn accept_top_level_roots(planner: &mut Planner<'_>, backup: &Location, target: &Location) {
+    let to_target = Rebase::new(backup.scope().top(), target.scope().top());
+    for root in backup.scope().roots.iter().filter_map(|root| to_target.apply(root)) {
+        let origins = planner.origins();
+        // With `--only`, the root of the backup may be a missing ancestor.
+        let saved_parent = |path: &ZkPath| {
+            path.parent().filter(|_| matches!(origins.parent_of(path), SourceParent::Protected(_)))
+        };
+        let top =
+            std::iter::successors(Some(root), saved_parent).last().unwrap_or_else(ZkPath::root);
+        let is_top_level = top.parent().is_some_and(|parent| Position::of(&parent).is_mount());
+        if is_top_level && origins.parent_of(&top) == SourceParent::Unsaved {
+            origins.keep_parent(&top);
+        }
+    }
 }
 
 /// Whether `target` is the path at which `backup` was made, by its name or on its servers.

@@ -12,11 +12,13 @@ use zkcells_change::damage::{Cases, Damage};
 use zkcells_change::executor::{Approval, Assessed, Execution, Proposal};
 use zkcells_change::journal::{Change, ChangeId, Journal, Listed};
 use zkcells_change::plans::Masking;
-use zkcells_change::rollout::{CellOutcome, CellReport, Edit, Plan, RolloutReport, is_conflict};
+use zkcells_change::rollout::{
+    CellOutcome, CellReport, Edit, Plan, Rollout, RolloutReport, is_conflict,
+};
 
 use super::report::{self, View};
 use super::supervisor::{OnEnd, Running};
-use super::{ConfirmArgs, PlanArgs, identity};
+use super::{ConfirmArgs, PlanArgs, earlier_runs, identity};
 use crate::context::Context;
 use crate::copy_advice;
 use crate::exit::{FAILED, Stop};
@@ -28,8 +30,8 @@ use crate::term::prompt;
 
 /// The result of a change that has not aborted the subcommand with an error.
 pub(crate) enum Executed {
-    /// The nodes are as this plan wants them, except for those that an undo has skipped.
-    Applied(Plan, Vec<Error>),
+    /// The nodes are as the plan of this rollout wants them, except for those that are gone, or that an undo has skipped.
+    Applied(Rollout, Vec<Error>),
     /// The plan was only shown, or has failed. That was reported.
     NotApplied,
     /// Nothing was shown, written or reported, and another client may be the cause of this error.
@@ -65,18 +67,18 @@ pub(crate) async fn approve(
     mut view: View,
     args: &PlanArgs,
 ) -> Result<Option<Approved>, Stop> {
-    let assessed = proposal.assess(conn).await?;
+    let mut assessed = proposal.assess(conn).await?;
     if !args.confirm.dry_run {
-        assessed.objections.check(prompt::is_possible())?;
-    } else if let Some(err) = &assessed.objections.exposure {
-        context.print(err.clone());
+        assessed.objections.check(prompt::is_possible(), |it| view.copy_kind.advice(it))?;
+    } else if let Some(exposure) = &assessed.objections.exposure {
+        context.print(exposure.error(view.copy_kind.advice(exposure)));
         context.count_difference();
     }
     let yes = args.confirm.yes && assessed.objections.final_slash.is_none();
-    if let Some(err) = &assessed.objections.final_slash {
+    if let Some(slash) = &assessed.objections.final_slash {
         print_message(format!(
             "{} ends with a slash, perhaps from an empty variable; this selects all of it",
-            err.path()
+            slash.text.escape_debug()
         ));
     }
     warn_about(&assessed.damage);
@@ -114,6 +116,7 @@ pub(crate) async fn approve(
     let confirm_args = ConfirmArgs { dry_run: is_only_shown, yes, ..args.confirm };
     confirm(context, assessed.change(), &view, confirm_args).await?;
     if let Some(file) = &args.save {
+        assessed.prepare_to_save(conn).await?;
         save(assessed.change(), file, &view)?;
     }
     if is_only_shown {
@@ -142,7 +145,7 @@ impl Approved {
             } else if !self.view.notes.is_empty() {
                 print_message(format!("done: {}", report::summary(rollout.plan(), &self.view)));
             }
-            return Ok(Executed::Applied(Plan::default(), Vec::new()));
+            return Ok(Executed::Applied(Rollout::new(Plan::default()), Vec::new()));
         }
         let (execution, view) = self.begin(&**conn).await?;
         write(context, conn, execution, &view).await
@@ -252,9 +255,9 @@ pub(crate) async fn write_then(
     }
     let (RolloutReport { failure, cells, .. }, writes) =
         Running::run(&mut execution, conn, view, on_end).await;
-    let repeat = report::repeat_advice(&execution.change);
+    let repeat = report::repeat_advice(&execution);
     let server = &view.server_option;
-    let Execution { change: Change { rollout, .. }, id, can_be_undone, .. } = execution;
+    let Execution { change: Change { rollout, header, .. }, id, can_be_undone, .. } = execution;
     let is_undo = view.is_undo;
     let Some(failure) = failure else {
         if !view.is_small || context.out.is_json() {
@@ -288,7 +291,7 @@ pub(crate) async fn write_then(
         if !view.is_small || (hint.is_some() && !is_quiet) || !view.notes.is_empty() {
             print_message(text + &hint.unwrap_or_default());
         }
-        return Ok(Executed::Applied(rollout.into_plan(), problems));
+        return Ok(Executed::Applied(rollout, problems));
     };
     let is_settled = cells.iter().all(|cell| cell.outcome != CellOutcome::Unknown);
     if let Some(id) = id.filter(|_| can_be_undone && is_settled && rollout.has_unconfirmed_writes())
@@ -347,6 +350,11 @@ pub(crate) async fn write_then(
         _ if any(CellOutcome::RolledBack) => format!("{change}failed, and was rolled back"),
         _ => "failed, and nothing was changed".into(),
     });
+    if rollout.is_rolling_back()
+        && let Some(id) = id
+    {
+        earlier_runs::mention_if_in_place(context, id, &header).await;
+    }
     Ok(Executed::NotApplied)
 }
 

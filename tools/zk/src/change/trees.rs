@@ -9,7 +9,8 @@ use zkcells::internal::tree::Scope;
 use zkcells::internal::{MIRROR_SUFFIX, Position};
 use zkcells::tree::{Pair, Versions};
 use zkcells::{Conn, Error, ErrorKind, ZkPath};
-use zkcells_change::{Depth, PlannedSync, SyncOptions, plan_sync};
+use zkcells_change::origins::{Origins, plan_copy};
+use zkcells_change::{Depth, PlannedSync, SyncOptions};
 use zkcells_data::PathFilter;
 use zkcells_data::archive::Cut;
 use zkcells_data::sources::{Consistency, Source, Subtree, compared_scope};
@@ -17,6 +18,7 @@ use zkcells_data::sources::{Consistency, Source, Subtree, compared_scope};
 use super::excludes::{copy_beside, print_left_out};
 use super::guards::{GuardArgs, zxids_text};
 use super::pending_cut::PendingCut;
+use super::survey::Survey;
 use super::{JsonArgs, Planner, report};
 use crate::context::Context;
 use crate::exit::Stop;
@@ -34,7 +36,7 @@ pub(crate) struct TreeCopy<'a> {
     pub(crate) json: JsonArgs,
     /// Whether a directory deletes the nodes that have no file.
     pub(crate) prune: bool,
-    /// Whether a directory without files may delete nodes.
+    /// Whether a source without children, or a directory without files, may delete nodes.
     pub(crate) allows_empty: bool,
     /// Whether it is a restore, which leaves out mirrors' copies with their `.mirror` nodes.
     pub(crate) is_restore: bool,
@@ -123,7 +125,7 @@ impl TreeCopy<'_> {
         let count =
             |cut: &&Cut| progress.add_total(trees * self.source.node_count().max(cut.nodes()));
         let taken = async { cut.wait().await.inspect(count) };
-        let copies = planner.run_reads(reads, Depth::Subtree, |plan, copy| copy.add_to(plan));
+        let copies = planner.run_reads(reads, Depth::Subtree, |plan, (copy, _)| copy.add_to(plan));
         let (cut, copies) = join(taken, copies).await;
         drop(progress);
         let cut = match cut {
@@ -131,13 +133,14 @@ impl TreeCopy<'_> {
             Err(err) => return fail_source(planner, err),
         };
         // The limit on steps applies to each target, not to their sum.
-        if let Some((path, copy)) = copies.iter().max_by_key(|(_, copy)| copy.steps) {
+        if let Some((path, (copy, _))) = copies.iter().max_by_key(|(_, (copy, _))| copy.steps) {
             self.guards.steps.check(copy.steps, path, self.options)?;
             if copy.ephemerals > 0 {
                 planner.note(format!("{} ephemeral left out", copy.ephemerals));
             }
         }
-        for (_, copy) in copies {
+        for (_, (copy, origins)) in copies {
+            planner.origins().append(origins);
             report::print_incomplete(context, &copy.inexact)?;
             copy.skipped.into_iter().for_each(|err| planner.fail(err));
         }
@@ -155,7 +158,7 @@ impl TreeCopy<'_> {
         source: &PendingCut<'_>,
         target: Subtree<'_>,
         progress: &Progress,
-    ) -> Result<PlannedSync, Error> {
+    ) -> Result<(PlannedSync, Origins), Error> {
         let planned = self.plan_without_mirrors(source, target, progress).await;
         source.wait().await.and(planned)
     }
@@ -165,16 +168,19 @@ impl TreeCopy<'_> {
         source: &dyn Source,
         mut target: Subtree<'_>,
         progress: &Progress,
-    ) -> Result<PlannedSync, Error> {
+    ) -> Result<(PlannedSync, Origins), Error> {
         let mut mirror_dirs = Vec::new();
+        let roots = compared_scope(source, &target.scope).roots;
+        let mut survey = Survey::new(roots.clone());
         let mut visit = |pair: &Pair| {
             progress.add(1);
+            survey.add(pair);
             if self.is_restore && pair.path.name().ends_with(MIRROR_SUFFIX) {
                 mirror_dirs.push(pair.path.clone());
             }
             Ok(())
         };
-        let planned = plan_sync(source, &target, self.options, &mut visit).await?;
+        let mut planned = plan_copy(source, &target, self.options, &mut visit).await?;
         let mut copies = Vec::new();
         for dir in mirror_dirs {
             if let Some(copy) = copy_beside(source, &target, &dir).await {
@@ -182,18 +188,31 @@ impl TreeCopy<'_> {
                 copies.push(copy);
             }
         }
-        if copies.is_empty() {
-            return Ok(planned);
+        if !copies.is_empty() {
+            // A copy comes before the node that identifies it, so it is planned already.
+            drop(planned);
+            print_left_out(&copies);
+            progress.add_total(self.source.node_count());
+            survey = Survey::new(roots);
+            let mut visit = |pair: &Pair| {
+                progress.add(1);
+                survey.add(pair);
+                Ok(())
+            };
+            planned = plan_copy(source, &target, self.options, &mut visit).await?;
         }
-        // A copy comes before the node that identifies it, so it is planned already.
-        drop(planned);
-        print_left_out(&copies);
-        progress.add_total(self.source.node_count());
-        let mut count = |_: &Pair| {
-            progress.add(1);
-            Ok(())
-        };
-        plan_sync(source, &target, self.options, &mut count).await
+        if planned.0.edits.deletes() > 0 && !self.allows_empty {
+            survey.check_not_emptied()?;
+        }
+        if let Some(rule) = self
+            .options
+            .new_acls
+            .as_ref()
+            .filter(|_| self.is_restore && planned.0.skipped.is_empty())
+        {
+            survey.warn_of_unreadable(rule, target.conn).await?;
+        }
+        Ok(planned)
     }
 
     async fn plan_directories(
@@ -213,8 +232,10 @@ impl TreeCopy<'_> {
         }
         let mut kept = 0;
         planner.depend_on_scopes(&scopes, Depth::Subtree).await;
-        let copies = planner.run_reads(reads, Depth::Subtree, |plan, copy| copy.add_to(plan)).await;
-        for (_, copy) in copies {
+        let copies =
+            planner.run_reads(reads, Depth::Subtree, |plan, (copy, _)| copy.add_to(plan)).await;
+        for (_, (copy, origins)) in copies {
+            planner.origins().append(origins);
             kept += copy.kept;
             copy.skipped.into_iter().for_each(|err| planner.fail(err));
         }
@@ -231,7 +252,7 @@ impl TreeCopy<'_> {
         conn: &dyn Conn,
         directory: Directory,
         top: &ZkPath,
-    ) -> Result<PlannedSync, Error> {
+    ) -> Result<(PlannedSync, Origins), Error> {
         let target = Subtree { conn, scope: Scope::new([top.clone()]) };
         let mut visit = |pair: &Pair| match (&pair.target, &pair.source) {
             (Some(old), Some(new)) if pair.data_differs() => self.json.check_data(old, &new.data),
@@ -242,12 +263,12 @@ impl TreeCopy<'_> {
         options.keep_extra |= !self.prune;
         options.deletable =
             Some(PathFilter::new(move |path| !path.components().skip(depth).any(is_git)));
-        let copy = plan_sync(&directory, &target, &options, &mut visit).await?;
+        let (copy, origins) = plan_copy(&directory, &target, &options, &mut visit).await?;
         if copy.edits.deletes() > 0 && !directory.has_files() && !self.allows_empty {
             let why = "the directory has no file for any node below this one, perhaps after a failed checkout; add --allow-empty to delete those nodes";
             return Err(Error::new("", top, ErrorKind::BadArguments).with_detail(why));
         }
-        Ok(copy)
+        Ok((copy, origins))
     }
 }
 

@@ -3,13 +3,16 @@
 use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use futures::future::join_all;
 use futures::stream::{self, StreamExt as _};
 use zkcells::internal::Namespace;
 use zkcells::tree::{Entry, ScanOptions};
 use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Pending, Perms, Stat, ZkPath};
 use zkcells_change::Depth;
+use zkcells_change::caller::Caller;
 use zkcells_change::executor::Consent;
 use zkcells_change::openness::admits_others;
 use zkcells_change::rollout::Edit;
@@ -17,6 +20,7 @@ use zkcells_change::rules::AclOrigin;
 use zkcells_data::inspect::item::Item;
 use zkcells_text::acl_lines::split_entries;
 
+use crate::change::targets::cell_of;
 use crate::change::{ChangeKind, PlanArgs, Planner};
 use crate::context::{Context, Missing};
 use crate::exit::Stop;
@@ -25,12 +29,16 @@ use crate::input::descendants::Descendants;
 use crate::input::target::{self, NodeTarget, PathArgs};
 use crate::term::names::display_name;
 use crate::term::observed::with_listing_progress;
+use crate::term::output::print_message;
 use crate::term::progress::Progress;
 
 /// How many ACLs are read at the same time.
 const MAX_CONCURRENT_READS: usize = 1000;
 /// How many subtrees are scanned at the same time. A session's queue has room for the requests of so many.
 const MAX_CONCURRENT_WALKS: usize = 32;
+
+/// How often a subtree is listed, if its nodes vanish while it is changed.
+const MAX_ROUNDS: usize = 3;
 
 /// The ACLs that a scan has read, each with the stat of its node.
 type ScannedAcls = HashMap<ZkPath, (Vec<Acl>, Stat)>;
@@ -157,6 +165,21 @@ struct AclUpdate {
     plan: PlanArgs,
     /// Whether the new ACL may lack the admin permission, so that no client can change it again.
     no_admin: bool,
+    force_top: bool,
+}
+
+/// One pass over the nodes.
+struct Round<'a> {
+    update: &'a AclUpdate,
+    conn: &'a dyn Conn,
+    /// Whether a node may lack the entries that are to be removed.
+    may_lack: bool,
+    /// The entries for which `auth` stands in each cell, if the change has that entry and they are known.
+    own_entries: HashMap<String, Vec<Acl>>,
+    /// The path and the `czxid` of each node that an earlier round has changed.
+    changed: &'a HashSet<(ZkPath, i64)>,
+    /// Whether a listed node was gone when it was read.
+    has_lost_node: AtomicBool,
 }
 
 pub(super) async fn run(context: &mut Context, args: AclArgs) -> Result<(), Stop> {
@@ -186,25 +209,58 @@ pub(super) async fn chmod(context: &mut Context, args: ChmodArgs) -> Result<(), 
         context.report_as_typed(err);
         return Ok(());
     }
-    update_all(context, nodes, AclUpdate { change: AclEdit::Perms(mode), plan, no_admin }).await
+    update_all(
+        context,
+        nodes,
+        AclUpdate { change: AclEdit::Perms(mode), plan, no_admin, force_top },
+    )
+    .await
 }
 
+/// Changes `nodes`. A node that vanishes meanwhile may have moved with its old ACL, as the items of a queue do, so
+/// the subtrees are then listed again.
 async fn update_all(
     context: &mut Context,
     nodes: AclPathArgs,
     update: AclUpdate,
 ) -> Result<(), Stop> {
+    let mut changed = HashSet::new();
+    for round in 1..=MAX_ROUNDS {
+        let earlier = changed.len();
+        let has_lost_node = update_once(context, &nodes, &update, round, &mut changed).await?;
+        if round == MAX_ROUNDS && changed.len() > earlier {
+            print_message(
+                "nodes with the old ACL keep appearing; stop the clients that move them, and repeat the command",
+            );
+            context.count_difference();
+        }
+        if !has_lost_node || !nodes.recursive {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Changes the nodes that are not `changed` yet, and adds them. Returns whether the plan was applied, and nodes have vanished.
+async fn update_once(
+    context: &mut Context,
+    nodes: &AclPathArgs,
+    update: &AclUpdate,
+    number: usize,
+    changed: &mut HashSet<(ZkPath, i64)>,
+) -> Result<bool, Stop> {
     let (tops, mut failures) = target::resolve_all(context, &nodes.nodes).await;
     let conn = context.conn.clone();
     // A subtree in use loses nodes all the time, such as the items of a queue.
     let consent = Consent {
+        accepts_tops: update.force_top,
         accepts_lockouts: update.no_admin,
         accepts_missing: nodes.recursive,
         ..Consent::default()
     };
     let kind = ChangeKind {
         acl_origin: AclOrigin::Requested,
-        subtrees: if nodes.recursive { nodes.nodes.paths.clone() } else { Vec::new() },
+        selects_subtrees: nodes.recursive,
         names_mirror_sources: true,
         consent,
         ..ChangeKind::of(nodes.nodes.paths.join(" "))
@@ -212,12 +268,13 @@ async fn update_all(
     let mut planner = Planner::new(context, conn.clone(), &update.plan, kind);
     let pinned: Vec<_> =
         tops.iter().filter(|_| nodes.recursive).map(|it| it.path.clone()).collect();
-    let scans = add_descendants(context, &nodes, tops, &mut failures);
+    let scans = add_descendants(context, nodes, tops, &mut failures);
     let ((), (targets, mut scanned)) = tokio::join!(biased; planner.pin(&pinned), scans);
     // If one node of the subtrees has the entries that are to be removed, they have no typo.
-    let may_lack = scanned
-        .iter()
-        .any(|(path, (acl, _))| update.change.apply_to(path, acl.clone(), false).is_ok());
+    let may_lack = number > 1
+        || scanned
+            .iter()
+            .any(|(path, (acl, _))| update.change.apply_to(path, acl.clone(), false).is_ok());
     // The cells below their list are pinned only later, and no read of a plan may precede its pin.
     if !planner.accepts_earlier_reads(targets.len())
         || pinned.iter().any(|path| context.is_cell_list(path))
@@ -225,18 +282,28 @@ async fn update_all(
         scanned.clear();
     }
     failures.into_iter().for_each(|err| planner.fail(err));
+    let own_entries = update.change.own_entries(&planner, &targets).await;
+    let has_lost_node = AtomicBool::new(false);
+    let round = Round { update, conn: &*conn, may_lack, own_entries, changed, has_lost_node };
     while planner.needs_attempt() {
         // A later attempt finds nothing in `scanned`, and reads the ACLs again.
-        let reads = targets.iter().map(|target| {
-            (
-                target.path.clone(),
-                update.edits(&*conn, target, may_lack, scanned.remove(&target.path)),
-            )
-        });
+        let reads = targets
+            .iter()
+            .map(|target| (target.path.clone(), round.edits(target, scanned.remove(&target.path))));
         planner.add_all(reads.collect(), Depth::Node).await;
+        if number > 1 && planner.plan().is_empty() && !planner.has_failures() {
+            return Ok(round.has_lost_node.into_inner());
+        }
         planner.execute(context).await?;
     }
-    Ok(())
+    let Some(rollout) = planner.rollout() else { return Ok(false) };
+    let has_lost_node = round.has_lost_node.into_inner() || rollout.skipped_edits() > 0;
+    for edit in rollout.plan().edits().filter(|_| has_lost_node || number == MAX_ROUNDS) {
+        if let Edit::SetAcl { before, .. } = edit? {
+            changed.insert((before.path, before.stat.czxid));
+        }
+    }
+    Ok(has_lost_node)
 }
 
 async fn print_all(context: &mut Context, nodes: AclPathArgs) -> Result<(), Stop> {
@@ -297,7 +364,10 @@ fn refused_top(namespace: Namespace, args: &AclPathArgs) -> Option<Error> {
 }
 
 fn update(change: AclEdit, args: AclChangeArgs) -> (AclPathArgs, AclUpdate) {
-    (args.nodes, AclUpdate { change, plan: args.plan, no_admin: args.no_admin })
+    (
+        args.nodes,
+        AclUpdate { change, plan: args.plan, no_admin: args.no_admin, force_top: args.force_top },
+    )
 }
 
 /// Returns `targets`, with their descendants and ACLs if `-R` is given. Adds the parts that fail to `failures`.
@@ -344,33 +414,46 @@ async fn add_descendants(
     (nodes, acls)
 }
 
-impl AclUpdate {
+impl Round<'_> {
     /// Returns the edit for `target`, unless its ACL stays as it is.
     async fn edits(
         &self,
-        conn: &dyn Conn,
         target: &NodeTarget,
-        may_lack: bool,
         scanned: Option<(Vec<Acl>, Stat)>,
     ) -> Result<Vec<Edit>, Error> {
+        let Round { update, conn, may_lack, .. } = *self;
         let path = &target.path;
         let found = match scanned {
             Some(found) => Ok(found),
             None => conn.acl(path).await,
         };
         let (old, stat) = match found {
-            Err(err) if target.missing.ignores(&err) => return Ok(Vec::new()),
+            Err(err) if target.missing.ignores(&err) => {
+                self.has_lost_node.fetch_or(target.is_found, Ordering::Relaxed);
+                return Ok(Vec::new());
+            }
             found => found?,
         };
-        let acl = self.change.apply_to(path, old.clone(), may_lack)?;
-        if !self.no_admin && !acl.iter().any(|entry| entry.perms.has(Perms::ADMIN)) {
+        if self.changed.contains(&(path.clone(), stat.czxid)) {
+            return Ok(Vec::new());
+        }
+        let mut acl = update.change.apply_to(path, old.clone(), may_lack)?;
+        let own = self.own_entries.get(cell_of(path.as_str())).map_or(&[][..], Vec::as_slice);
+        let created = created_entries(&acl, own);
+        // The servers would store these entries twice.
+        acl.retain(|entry| !created.contains(entry));
+        let stored = acl.iter().filter(|entry| entry.scheme != "auth").chain(&created);
+        if !created.is_empty() && HashSet::<&Acl>::from_iter(stored) == HashSet::from_iter(&old) {
+            return Ok(Vec::new());
+        }
+        if !update.no_admin && !acl.iter().any(|entry| entry.perms.has(Perms::ADMIN)) {
             return Err(Error::new("", path, ErrorKind::BadArguments).with_detail(
                 "no entry would have the admin permission, so no client could change the ACL \
                  again; use --no-admin to allow it",
             ));
         }
         let mut before = Entry::new(path.clone(), Bytes::new(), stat).with_acl(old);
-        let is_journaled = !self.plan.no_undo && !self.plan.confirm.dry_run;
+        let is_journaled = !update.plan.no_undo && !update.plan.confirm.dry_run;
         // An undo that widens the ACL must not expose newer data, so the journal needs the data for a comparison.
         let undo_widens_acl = admits_others(&before.acl, &acl);
         if is_journaled && stat.data_length > 0 && undo_widens_acl {
@@ -381,7 +464,36 @@ impl AclUpdate {
     }
 }
 
+/// Returns the entries that the servers store for the `auth` entries of `acl`, if those stand for `own`.
+fn created_entries(acl: &[Acl], own: &[Acl]) -> Vec<Acl> {
+    let creators = acl.iter().filter(|entry| entry.scheme == "auth");
+    let for_users = |creator: &Acl| {
+        let perms = creator.perms;
+        own.iter().map(move |user| Acl::new(perms, &*user.scheme, &*user.id))
+    };
+    creators.flat_map(for_users).collect()
+}
+
 impl AclEdit {
+    /// Returns the entries for which `auth` stands in the cell of each of `targets`, if the change has that entry.
+    async fn own_entries(
+        &self,
+        planner: &Planner<'_>,
+        targets: &[NodeTarget],
+    ) -> HashMap<String, Vec<Acl>> {
+        if !matches!(self, AclEdit::Set(new) | AclEdit::Add(new) if new.iter().any(|it| it.scheme == "auth"))
+        {
+            return HashMap::new();
+        }
+        let rule = planner.new_acls();
+        let conn = planner.conn();
+        let cells: HashMap<_, _> =
+            targets.iter().map(|it| (cell_of(it.path.as_str()), &it.path)).collect();
+        let callers: Vec<_> = cells.values().map(|path| Caller::new(&rule, &*conn, path)).collect();
+        let reads: Vec<_> = callers.iter().map(Caller::stored_entries).collect();
+        cells.keys().map(ToString::to_string).zip(join_all(reads).await).collect()
+    }
+
     /// Returns `list` with the change applied. Unless it `may_lack` them, it must have the entries to remove.
     fn apply_to(
         &self,

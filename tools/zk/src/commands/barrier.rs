@@ -77,6 +77,12 @@ pub(super) async fn run(context: &mut Context, args: BarrierArgs) -> Result<(), 
         BarrierCommand::Wait { node, .. } => ("barrier wait", node),
     };
     context.named(name);
+    // The other recipes delete only nodes of their own.
+    if let (BarrierCommand::Unset(_), [slash, ..]) =
+        (&args.action, &context.arguments.final_slashes(false)[..])
+    {
+        return Err(slash.error().into());
+    }
     let path = target::literal(&node.path)?;
     let conn = match (&args.action, path.parent()) {
         (BarrierCommand::Set { new_acl, .. }, Some(dir)) => {

@@ -10,18 +10,19 @@
 //! | with `-r` | [`plan_tree`] | [`write_directories`] |
 //! | without | [`read_puts`] | [`write_files`] |
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::join;
 use futures::stream::{self, StreamExt as _};
 use zkcells::internal::if_exists;
 use zkcells::tree::ScanOptions;
 use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, Stat, ZkPath};
 use zkcells_change::openness::{is_more_open, is_open, reveals};
+use zkcells_change::origins::SourceParent;
 use zkcells_change::rollout::read_with_acl;
-use zkcells_change::rules::AclOrigin;
 use zkcells_change::{Depth, SyncOptions};
 use zkcells_data::archive::{Cut, makes_partial};
 use zkcells_data::inspect::item::Item;
@@ -29,12 +30,13 @@ use zkcells_data::sources::{Consistency, Source as _, no_acls};
 use zkcells_os::files;
 
 use crate::change::data::{Put, PutRules, Puts};
-use crate::change::guards::{GuardArgs, zxids_text};
+use crate::change::guards::{CopyKind, GuardArgs, zxids_text};
 use crate::change::targets::{self, LastName};
 use crate::change::trees::TreeCopy;
 use crate::change::{ChangeKind, JsonArgs, NewAclArgs, PlanArgs, Planner};
 use crate::context::{Context, Missing};
 use crate::exit::Stop;
+use crate::input::args::RootArgs;
 use crate::input::data_reader::DataReader;
 use crate::input::directory::{DirectoryWriter, stated_acl};
 use crate::input::endpoint::Endpoint;
@@ -75,13 +77,14 @@ Names that begin with /zk/ or zk:// are nodes, - is standard input or output,
 and all others are files. With --server, all names that begin with / are nodes;
 write file:/tmp/x for the file /tmp/x. If there are several sources, or the
 destination ends with a slash, each source is copied into the destination under
-its own name. Existing data is overwritten. Use zk sync for an exact copy.
+its own name. Existing data is overwritten, but without -r, not by an empty file or
+empty input. Use zk sync for an exact copy.
 
 A copy of a protected node never grants more permissions than the original. A new node
 gets the same ACL, and zk refuses to overwrite a node that has a more permissive ACL.
 With -r, zk replaces that ACL instead, provided that no client gains a permission and
-the node keeps an administrator. To create a node that anyone can read or write below
-a parent that denies that access, pass --allow-public.
+the node keeps an administrator. zk refuses a copy that gives other clients access, such
+as an open node in a private directory, unless you pass --allow-public.
 
 With -r, the destination itself becomes the copy, even if it exists, and nothing is
 deleted. A node with children is a directory, and its own data is in the file zknode.data,
@@ -96,7 +99,7 @@ pub(crate) struct CpArgs {
     /// Also copy all descendants: subtrees with their sequence counters, or directories
     #[arg(short, visible_short_alias = 'R', long)]
     recursive: bool,
-    /// Ignore source ACLs, which is faster; new nodes get the ACL of --acl
+    /// Do not copy ACLs; new nodes get the ACL of --acl
     #[arg(long)]
     no_acl: bool,
     /// With -r and no credentials: leave protected nodes open to all clients while they are written
@@ -104,6 +107,8 @@ pub(crate) struct CpArgs {
     open_temporarily: bool,
     #[command(flatten)]
     guards: GuardArgs,
+    #[command(flatten)]
+    root: RootArgs,
     /// Nodes or files, or - for standard input; wildcards are allowed
     #[arg(required = true, value_name = "SOURCE")]
     pub(super) sources: Vec<String>,
@@ -165,15 +170,16 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
         Endpoint::File(_) => false,
     };
     let has_nodes = sources.iter().any(|(from, _)| from.path().is_some());
-    // A file has an ACL only if zknode.acls states one.
-    let usual = if has_nodes { AclOrigin::Copied } else { AclOrigin::Requested };
     let kind = ChangeKind {
         stated_acl: args.new_acl.parse()?,
-        acl_origin: args.guards.public.origin(usual),
-        creates_copies: true,
+        consent: args.root.consent(),
+        acl_origin: args.guards.public.origin(),
+        copy_kind: if args.recursive { CopyKind::Trees } else { CopyKind::Nodes },
         ..ChangeKind::of(&args.destination)
     };
     let mut planner = Planner::new(context, destination.conn.clone(), &args.plan, kind);
+    // A file has an ACL only if zknode.acls states one.
+    planner.origins().states_acls = !has_nodes;
     if !args.no_acl && has_nodes {
         planner.refuse_stated_acl()?;
     }
@@ -223,7 +229,13 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
         let paths: Vec<_> = copies.iter().filter_map(|copy| copy.from.path().cloned()).collect();
         planner.depend_on(&paths, Depth::Node).await;
     }
-    let reader = SourceReader::new(context, &source, copies, args.no_acl || to == Endpoint::Stream);
+    let acls = match (&to, args.no_acl) {
+        (Endpoint::Node(_), true) if planner.new_acls().stated.is_empty() => SourceAcls::Checked,
+        (Endpoint::Stream, _) | (_, true) => SourceAcls::Ignored,
+        (_, false) => SourceAcls::Kept,
+    };
+    let parents = read_parents(&*source.conn, &copies);
+    let reader = SourceReader::new(context, &source, copies, acls);
     if to.path().is_none() {
         return write_files(context, reader, &args).await;
     }
@@ -235,22 +247,33 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
     if args.no_acl {
         planner.note_dropped_acls();
     }
-    let new_acls = planner.new_acls();
-    let could_inherit =
-        !args.no_acl && tops.iter().filter_map(Endpoint::path).all(|it| new_acls.may_inherit(it));
     let mut puts = Puts::new(planner, rules);
-    read_puts(context, &mut puts, reader).await;
-    puts.write(context).await.map_err(|stop| if could_inherit { advise_no_acl(stop) } else { stop })
+    let (parents, ()) = join(parents, read_puts(context, &mut puts, reader)).await;
+    for (copy, parent) in parents {
+        puts.planner.origins().set_parent(&copy, &parent);
+    }
+    puts.write(context).await
 }
 
-/// Adds to the refusal of a public copy the other way out, which is safe only for single nodes.
-fn advise_no_acl(stop: Stop) -> Stop {
-    let Stop::Failed(err) = &stop else { return stop };
-    let Some((why, _)) = err.detail().and_then(|it| it.split_once("; to accept that")) else {
-        return stop;
+/// Returns each node that `transfers` copy from a node, with the parent of its source.
+fn read_parents<'a>(
+    conn: &'a dyn Conn,
+    transfers: &[Transfer],
+) -> impl Future<Output = Vec<(ZkPath, SourceParent)>> + use<'a> {
+    // One source of each parent, and the copies of all of them.
+    let mut by_parent: HashMap<_, (ZkPath, Vec<ZkPath>)> = HashMap::new();
+    for Transfer { from, to, .. } in transfers {
+        let Some(from) = from.path() else { continue };
+        let (_, copies) =
+            by_parent.entry(from.parent()).or_insert_with(|| (from.clone(), Vec::new()));
+        copies.extend(to.iter().filter_map(Endpoint::path).cloned());
+    }
+    let read = |(source, copies): (ZkPath, Vec<ZkPath>)| async move {
+        let parent = SourceParent::read(conn, &source).await;
+        Vec::from_iter(copies.into_iter().map(|copy| (copy, parent.clone())))
     };
-    let advice = "add --allow-public to accept that, or --no-acl to let it inherit an ACL";
-    err.clone().with_detail(format!("{why}; {advice}")).into()
+    let reads: Vec<_> = by_parent.into_values().map(read).collect();
+    stream::iter(reads).buffered(MAX_CONCURRENT_READS).concat()
 }
 
 /// One source, and where it is copied to.
@@ -446,12 +469,21 @@ struct Content {
     protection: Option<Vec<Acl>>,
 }
 
+/// What becomes of the ACLs of the sources.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SourceAcls {
+    Kept,
+    /// They are dropped, but limit the ACLs that replace them.
+    Checked,
+    Ignored,
+}
+
 /// Reads the sources of single copies, in batches.
 struct SourceReader<'a> {
     transfers: std::vec::IntoIter<Transfer>,
     ahead: DataReader,
-    /// The connection to the sources, unless their ACLs are ignored.
-    acls_from: Option<&'a dyn Conn>,
+    conn: &'a dyn Conn,
+    acls: SourceAcls,
     /// Whether the sources may be in a backup, where an empty ACL is unknown.
     is_offline: bool,
     max_bytes: usize,
@@ -462,14 +494,15 @@ impl<'a> SourceReader<'a> {
         context: &Context,
         source: &'a Side,
         transfers: Vec<Transfer>,
-        ignores_acls: bool,
+        acls: SourceAcls,
     ) -> Self {
         let paths: Vec<_> =
             transfers.iter().filter_map(|transfer| transfer.from.path().cloned()).collect();
         SourceReader {
             transfers: transfers.into_iter(),
             ahead: DataReader::new(source.conn.clone(), paths),
-            acls_from: (!ignores_acls).then_some(&*source.conn),
+            conn: &*source.conn,
+            acls,
             is_offline: context.offline.is_some(),
             max_bytes: context.max_node_size(),
         }
@@ -497,13 +530,16 @@ impl<'a> SourceReader<'a> {
                 read.map(|(data, stat)| Content { data, stat, protection: None }),
             ));
         }
-        let Some(conn) = self.acls_from else { return batch };
-        let is_offline = self.is_offline;
+        if self.acls == SourceAcls::Ignored {
+            return batch;
+        }
+        let conn = self.conn;
+        let needs_saved_acl = self.is_offline && self.acls == SourceAcls::Kept;
         let max_bytes = self.max_bytes;
         let reads = batch.into_iter().map(|(transfer, content)| async move {
             let content = match (&transfer.from, content) {
                 (Endpoint::Node(path), Ok(content)) => {
-                    with_protection(conn, path, content, is_offline).await
+                    with_protection(conn, path, content, needs_saved_acl).await
                 }
                 (Endpoint::File(file), Ok(content)) => stated_acl(file, max_bytes).map(|acl| {
                     let protection = acl.filter(|acl| is_more_open(&Acl::open(), acl));
@@ -524,7 +560,7 @@ async fn with_protection(
     conn: &dyn Conn,
     path: &ZkPath,
     mut content: Content,
-    is_offline: bool,
+    needs_saved_acl: bool,
 ) -> Result<Content, Error> {
     let (mut acl, stat) = conn.acl(path).await?;
     if !content.stat.is_some_and(|before| before.has_acl_version_of(&stat)) {
@@ -532,7 +568,7 @@ async fn with_protection(
         content.data = entry.data;
         acl = entry.acl;
     }
-    if acl.is_empty() && is_offline {
+    if acl.is_empty() && needs_saved_acl {
         return Err(no_acls(path));
     }
     content.protection = is_more_open(&Acl::open(), &acl).then_some(acl);
@@ -551,13 +587,23 @@ async fn read_puts(context: &mut Context, puts: &mut Puts<'_>, mut reader: Sourc
         }
         let mut checks = Vec::new();
         for (Transfer { from, missing, to }, content) in batch {
-            let has_acl = from.path().is_some() && reader.acls_from.is_some();
+            let is_input = from.path().is_none();
+            let keeps_acl = reader.acls == SourceAcls::Kept;
             match content {
                 Ok(Content { data, protection, .. }) => {
                     for path in to.iter().filter_map(Endpoint::path) {
-                        let acl = protection.clone().unwrap_or_default();
-                        let stays_open = has_acl && acl.is_empty() && new_acls.may_inherit(path);
-                        let put = Put { acl, stays_open, ..Put::new(path.clone(), data.clone()) };
+                        let mut acl = protection.clone().unwrap_or_default();
+                        if !keeps_acl {
+                            puts.planner.origins().add(path, &std::mem::take(&mut acl));
+                        }
+                        let stays_open =
+                            keeps_acl && !is_input && acl.is_empty() && new_acls.may_inherit(path);
+                        let put = Put {
+                            acl,
+                            stays_open,
+                            is_input,
+                            ..Put::new(path.clone(), data.clone())
+                        };
                         checks.push(check_protection(&*conn, put));
                     }
                 }
@@ -582,7 +628,7 @@ async fn check_protection(conn: &dyn Conn, put: Put) -> Result<Put, Error> {
     }
     let why = match if_exists(conn.acl(&put.path).await)? {
         Some((own, _)) if !is_open(&put.acl) && is_more_open(&own, &put.acl) => {
-            "its ACL allows more than the ACL of the source; restrict it with zk acl set, or use --no-acl"
+            "its ACL allows more than the ACL of the source; restrict it with zk acl set, or accept that with --no-acl --allow-public"
         }
         None if put.acl.iter().any(Acl::is_hidden) => {
             "only clients with the admin permission see the whole ACL of the source; use such \

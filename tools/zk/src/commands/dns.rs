@@ -224,7 +224,7 @@ async fn set(
     let consent = Consent { always_asks: matches.is_pattern, ..Consent::default() };
     let kind = ChangeKind { stated_acl: new_acl.parse()?, consent, ..ChangeKind::of(path) };
     let planner = Planner::new(context, conn, plan, kind);
-    data::put_to_matches(context, planner, matches, text.into(), rules).await
+    data::put_to_matches(context, planner, matches, data::Value::Typed(text.into()), rules).await
 }
 
 async fn remove(context: &mut Context, nodes: &PathArgs, plan: &PlanArgs) -> Result<(), Stop> {

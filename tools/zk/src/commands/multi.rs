@@ -1,6 +1,6 @@
 //! `zk multi`: applies the writes of a file as one transaction.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
 
 use clap::Parser;
@@ -9,11 +9,12 @@ use futures::stream::{self, StreamExt as _};
 use zkcells::internal::tree::check_new_levels;
 use zkcells::{Cells, Conn, Error, ErrorKind, MultiOp, Version, ZkPath};
 use zkcells_change::rollout::{Edit, read_with_acl};
-use zkcells_change::rules::AclOrigin;
 
-use crate::change::{ChangeKind, JsonArgs, NewAclArgs, PlanArgs, Planner};
+use crate::change::data::check_input;
+use crate::change::{ChangeKind, Found, JsonArgs, NewAclArgs, PlanArgs, Planner};
 use crate::context::Context;
 use crate::exit::Stop;
+use crate::input::arguments::Arguments;
 use crate::input::endpoint::Endpoint;
 use crate::input::new_node::{Data, NewNode};
 use crate::input::target;
@@ -83,7 +84,9 @@ struct ExistingNode {
 pub(super) async fn run(context: &mut Context, args: MultiArgs) -> Result<(), Stop> {
     let is_stream = args.file.as_os_str() == "-";
     let file = if is_stream { Endpoint::Stream } else { Endpoint::File(args.file.clone()) };
-    let (numbers, ops) = read(&file, context.max_node_size()).await?;
+    let max_bytes = context.max_node_size();
+    let Script { numbers, ops, from_files } =
+        read(&file, max_bytes, &mut context.arguments).await?;
     let Some(first) = ops.first().map(|op| op.path().parent().unwrap_or_else(ZkPath::root)) else {
         return Ok(());
     };
@@ -97,14 +100,12 @@ pub(super) async fn run(context: &mut Context, args: MultiArgs) -> Result<(), St
     };
     check_one_cell(context, &ops).map_err(|err| name_line(err.into()))?;
     let conn = context.conn.clone();
-    let kind = ChangeKind {
-        stated_acl: args.new_acl.parse()?,
-        acl_origin: AclOrigin::Requested,
-        ..ChangeKind::of(file.to_string())
-    };
+    let kind = ChangeKind { stated_acl: args.new_acl.parse()?, ..ChangeKind::of(file.to_string()) };
     let mut planner = Planner::new(context, conn.clone(), &args.plan, kind);
+    planner.origins().states_acls = true;
     while planner.needs_attempt() {
-        let added = planner.add_transaction(&first, plan(&*conn, &ops, args.json_check)).await;
+        let added =
+            planner.add_transaction(&first, plan(&*conn, &ops, &from_files, args.json_check)).await;
         added.map_err(|err| name_line(err.into()))?;
         planner.execute(context).await.map_err(name_line)?;
     }
@@ -128,13 +129,20 @@ fn check_one_cell(context: &Context, ops: &[MultiOp]) -> Result<(), Error> {
 }
 
 /// Returns one edit for each of `ops`. An error has the index of its operation.
-async fn plan(conn: &dyn Conn, ops: &[MultiOp], json: JsonArgs) -> Result<Vec<Edit>, Error> {
+async fn plan(
+    conn: &dyn Conn,
+    ops: &[MultiOp],
+    from_files: &HashSet<ZkPath>,
+    json: JsonArgs,
+) -> Result<Vec<Edit>, Error> {
     let mut writes: HashMap<&ZkPath, usize> = HashMap::new();
     for op in ops.iter().filter(|op| !matches!(op, MultiOp::Check { .. })) {
         *writes.entry(op.path()).or_default() += 1;
     }
-    let reads: Vec<_> =
-        ops.iter().map(|op| plan_op(conn, op, writes.get(op.path()) == Some(&1), json)).collect();
+    let reads: Vec<_> = ops
+        .iter()
+        .map(|op| plan_op(conn, op, writes.get(op.path()) == Some(&1), from_files, json))
+        .collect();
     let edits: Vec<_> = stream::iter(reads).buffered(MAX_CONCURRENT_READS).collect().await;
     let name =
         |(index, edit): (usize, Result<Edit, Error>)| edit.map_err(|err| err.at_index(Some(index)));
@@ -149,6 +157,7 @@ async fn plan_op(
     conn: &dyn Conn,
     op: &MultiOp,
     is_only_write: bool,
+    from_files: &HashSet<ZkPath>,
     json: JsonArgs,
 ) -> Result<Edit, Error> {
     if let MultiOp::Create { path, .. } = op {
@@ -161,6 +170,14 @@ async fn plan_op(
         MultiOp::Set { path, data, version, .. } => {
             // Even a set that ends up blind reads its node, for the JSON check.
             let before = read_with_acl(conn, path).await;
+            if from_files.contains(path) {
+                let found = match &before {
+                    Ok(node) => Found::Node(node.clone()),
+                    Err(err) if err.kind() == ErrorKind::NoAuth => Found::Unreadable(err.clone()),
+                    Err(_) => Found::Missing,
+                };
+                check_input(path, &found, data)?;
+            }
             let edit = before.map(|before| Edit::Set { before, data: data.clone() });
             json.check(edit.as_ref().map(std::slice::from_ref).unwrap_or_default())?;
             (edit, *version)
@@ -184,8 +201,21 @@ async fn plan_op(
     }
 }
 
-/// Parses `file` into line numbers and operations. Fails if the operations exceed `max_bytes`.
-async fn read(file: &Endpoint, max_bytes: usize) -> Result<(Vec<usize>, Vec<MultiOp>), Stop> {
+/// The content of the file.
+struct Script {
+    /// The line number of each of `ops`.
+    numbers: Vec<usize>,
+    ops: Vec<MultiOp>,
+    /// The nodes that are set to the content of a file.
+    from_files: HashSet<ZkPath>,
+}
+
+/// Parses `file`, and adds the paths that it changes to `arguments`. Fails if the operations exceed `max_bytes`.
+async fn read(
+    file: &Endpoint,
+    max_bytes: usize,
+    arguments: &mut Arguments,
+) -> Result<Script, Stop> {
     let too_large = || {
         let err = Error::new("", file.to_string(), ErrorKind::TooLarge);
         err.with_detail(format!("a transaction holds less than {max_bytes} bytes; split it"))
@@ -198,10 +228,15 @@ async fn read(file: &Endpoint, max_bytes: usize) -> Result<(Vec<usize>, Vec<Mult
     })?;
     let mut numbers = Vec::new();
     let mut ops = Vec::new();
+    let mut from_files = HashSet::new();
     let mut size = 0;
     for (number, line) in zkcells_text::lines(&text) {
         let bad = |why: String| Stop::usage(&format!("line {number}"), why);
         let Some(line) = parse(line).map_err(bad)? else { continue };
+        if let ScriptLine::Set { node, .. } | ScriptLine::Rm(node) = &line {
+            arguments.add_path(&node.path);
+        }
+        let is_from_file = matches!(&line, ScriptLine::Set { data, .. } if data.value.is_none());
         let op = operation(line, max_bytes).await.map_err(|stop| match stop {
             Stop::Failed(err) | Stop::Usage(err) => {
                 bad(with_causes(&err.with_op("")).trim().into())
@@ -213,10 +248,11 @@ async fn read(file: &Endpoint, max_bytes: usize) -> Result<(Vec<usize>, Vec<Mult
         if size > max_bytes {
             return Err(too_large().into());
         }
+        from_files.extend(is_from_file.then(|| op.path().clone()));
         numbers.push(number);
         ops.push(op);
     }
-    Ok((numbers, ops))
+    Ok(Script { numbers, ops, from_files })
 }
 
 /// Parses a line. Returns `None` if it is blank or a comment.

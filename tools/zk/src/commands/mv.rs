@@ -9,18 +9,17 @@ use zkcells::tree::{Pair, Versions};
 use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_change::executor::{Consent, Execution};
 use zkcells_change::rollout::Plan;
-use zkcells_change::rules::AclOrigin;
 use zkcells_change::{Depth, PlannedRename, SyncOptions, as_transaction, plan_rename};
 use zkcells_data::sources::is_one_cell;
 
-use crate::change::guards::{PublicArgs, StepArgs};
+use crate::change::guards::{CopyKind, PublicArgs, StepArgs};
 use crate::change::targets::cell_of;
 use crate::change::terminal::{self, Executed};
 use crate::change::{ChangeKind, NewAclArgs, PlanArgs, Planner, report};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::address;
-use crate::input::args::AlwaysRecursive;
+use crate::input::args::{AlwaysRecursive, RootArgs};
 use crate::input::endpoint::Endpoint;
 use crate::input::side::{Side, is_pattern, node_path};
 use crate::input::target::{self, NodeTarget, PathArgs};
@@ -36,13 +35,14 @@ use crate::term::progress::Progress;
 Examples:
   zk mv /zk/nyc/app /zk/nyc/old-app             rename a subtree
   zk mv '/zk/nyc/jobs/2024-*' /zk/sjc/archive/  several subtrees, to another cell
-  zk mv zk://host:2181/ zk://host:2181/kafka    everything into a chroot
+  zk mv zk://host:2181 zk://host:2181/kafka     everything into a chroot
 
 If there are several sources, or the destination ends with a slash, each source is
 moved into the destination under its own name. The new node must not exist; missing
 parents are created. zk refuses a source that has ephemeral nodes. If a source ends with
-a slash, you must confirm on a terminal, even with --yes. To move a node that anyone can
-read or write below a parent that denies that access, pass --allow-public.
+a slash, you must confirm on a terminal, even with --yes. zk also refuses a move that gives
+other clients access, such as an open node's move into a private directory, unless you
+pass --allow-public.
 
 A move creates the copies, and then deletes the originals. Within a cell, it is one
 transaction if it fits into 512 KiB. If another client writes to the source meanwhile,
@@ -74,6 +74,8 @@ pub(crate) struct MvArgs {
     steps: StepArgs,
     #[command(flatten)]
     public: PublicArgs,
+    #[command(flatten)]
+    root: RootArgs,
     /// Without credentials: leave protected nodes open to all clients while they are written
     #[arg(long)]
     open_temporarily: bool,
@@ -188,12 +190,11 @@ impl Moves<'_> {
 
     /// Describes the change that creates the copies.
     fn kind_of_copy(&self, subject: String) -> Result<ChangeKind, Stop> {
-        let is_rename = Arc::ptr_eq(&self.source.conn, &self.destination.conn)
-            && self.paths.iter().all(|(from, to)| from.parent() == to.parent());
-        let usual = if is_rename { AclOrigin::InPlace } else { AclOrigin::Copied };
         Ok(ChangeKind {
             stated_acl: self.args.new_acl.parse()?,
-            acl_origin: self.args.public.origin(usual),
+            consent: self.args.root.consent(),
+            acl_origin: self.args.public.origin(),
+            copy_kind: CopyKind::Trees,
             names_mirror_sources: true,
             ..ChangeKind::of(subject)
         })
@@ -235,6 +236,13 @@ impl Moves<'_> {
             self.args.steps.check(planned.copy.steps, &to, options)?;
             report::print_incomplete(context, &planned.copy.inexact)?;
             reset_versions += planned.reset_versions;
+            planner.origins().append(planned.origins);
+        }
+        let is_one_conn = Arc::ptr_eq(&self.source.conn, &self.destination.conn);
+        for (_, to) in
+            self.paths.iter().filter(|(from, to)| is_one_conn && from.parent() == to.parent())
+        {
+            planner.origins().keep_parent(to);
         }
         planner.plan().is_move = true;
         if reset_versions > 0 {
@@ -248,8 +256,7 @@ impl Moves<'_> {
     async fn run(&self, context: &mut Context) -> Result<(), Stop> {
         let conn = &self.source.conn;
         let subject = format!("{} {}", self.args.subject(), address::path(&self.args.destination));
-        let kind =
-            ChangeKind { subtrees: self.args.sources.clone(), ..self.kind_of_copy(subject)? };
+        let kind = ChangeKind { selects_subtrees: true, ..self.kind_of_copy(subject)? };
         let mut planner = Planner::new(context, conn.clone(), &self.args.plan, kind.clone());
         let mut may_be_atomic = true;
         while planner.needs_attempt() {
@@ -311,10 +318,10 @@ impl Moves<'_> {
                 "--save, --pause and --check need the same address and credentials on both sides";
             return Err(Stop::usage("", why));
         }
-        let consent = Consent { always_asks: true, ..Consent::default() };
+        let consent = Consent { always_asks: true, ..args.root.consent() };
         let kind = ChangeKind {
             consent,
-            subtrees: args.sources.clone(),
+            selects_subtrees: true,
             names_mirror_sources: true,
             ..ChangeKind::of(args.subject())
         };

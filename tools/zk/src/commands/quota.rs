@@ -212,7 +212,7 @@ async fn change(
     let action = if limits.is_some() { "set" } else { "remove" };
     let kind = ChangeKind {
         acl_origin: AclOrigin::Requested,
-        subtrees: nodes.paths.clone(),
+        selects_subtrees: true,
         is_for_quotas: true,
         ..ChangeKind::of(format!("{action} {}", nodes.paths.join(" ")))
     };

@@ -22,7 +22,7 @@ use crate::input::saved_places::{
 use crate::input::side::{is_pattern, unexpanded};
 use crate::input::{address, target};
 use crate::term::describe::printable;
-use crate::term::names::display_name;
+use crate::term::names::{display_name, shell_quoted};
 use crate::term::output::print_message;
 use crate::term::snapshot_report;
 
@@ -38,7 +38,8 @@ Examples:
 
 If the backup contains one subtree, it is restored at PATH. If it contains several, they
 are restored under PATH with their full paths. Nodes in these subtrees that are not in
-the backup are deleted. A partial backup needs --partial, and deletes nothing.
+the backup are deleted. A partial backup needs --partial, and deletes nothing. Because an
+empty variable may have dropped PATH, --yes needs PATH, --only or --data-dir.
 
 zk verifies the whole file first, and its plan shows where and when the backup was made.
 If the command is interrupted, run it again.
@@ -46,8 +47,8 @@ If the command is interrupted, run it again.
 A restored node never grants more permissions than the original. With --no-acl, which a
 backup without ACLs needs, new nodes get the ACL of --acl instead. To write below protected
 nodes, zk may need credentials of any user (--auth), or else --open-temporarily.
-You need --allow-public to let anyone read or write a node that is protected now, or to
-restore a public node below a protected parent anywhere but at its saved path.
+You need --allow-public to give other clients a permission on a node that exists, or to
+restore a node that is more open than its parent, unless the backup shows the same.
 
 With --deleted, zk searches a server's logs for a deletion at or below PATH, and restores
 the nodes as they were before that deletion began. If it finds several deletions, or the
@@ -128,6 +129,7 @@ pub(super) async fn run(context: &mut Context, args: RestoreArgs) -> Result<(), 
         }
         None => {
             check_saved_paths(context, &source)?;
+            check_selection(&args, &source)?;
             Location::nodes(context, vec![source.scope().top()])
         }
     };
@@ -141,10 +143,26 @@ pub(super) async fn run(context: &mut Context, args: RestoreArgs) -> Result<(), 
         guards: args.flags.guards,
         json: JsonArgs::default(),
         prune: false,
-        allows_empty: false,
+        allows_empty: args.flags.allow_empty,
         is_restore: true,
     };
-    apply(context, copy, &target, &text, args.only.as_deref(), &args.flags).await
+    apply(context, copy, &target, &text, &args.flags).await
+}
+
+/// Fails if an unattended restore has neither a target nor `--only`, because an empty variable may have been its target.
+fn check_selection(args: &RestoreArgs, source: &Location) -> Result<(), Stop> {
+    let confirm = args.flags.plan.confirm;
+    if !confirm.yes || confirm.dry_run || args.only.is_some() {
+        return Ok(());
+    }
+    let advice = match &source.scope().roots[..] {
+        [root] => format!("add --only {}", shell_quoted(display_name(root))),
+        _ => "name / as the target, with --force-top if it overwrites nodes".into(),
+    };
+    let why = format!(
+        "--yes needs a target, which an empty variable may have dropped; to restore the saved paths, {advice}"
+    );
+    Err(Stop::usage("", why))
 }
 
 /// Runs `zk restore --deleted` for `path`. `chosen` is the zxid after that option, if it has one.

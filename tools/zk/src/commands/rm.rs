@@ -32,7 +32,7 @@ that zk undo cannot restore. A script must then pass --yes. zk stops if another 
 has changed a node since the plan was made, but -f ignores nodes that are already gone.
 To delete nodes that change constantly, or leaves that you cannot read, add --no-undo.
 
-With -r, a path that ends with a slash needs a confirmation on a terminal, even with
+A path that ends with a slash needs a confirmation on a terminal, even with
 --yes, because an empty variable may have cut it short, as in /zk/nyc/app/$EMPTY.
 
 Examples:
@@ -60,7 +60,7 @@ pub(super) async fn run(context: &mut Context, args: RmArgs) -> Result<(), Stop>
     }
     let consent = Consent { accepts_tops: args.force_top, ..Consent::default() };
     let kind = ChangeKind {
-        subtrees: if args.recursive { args.nodes.paths.clone() } else { Vec::new() },
+        selects_subtrees: args.recursive,
         names_mirror_sources: true,
         consent,
         ..ChangeKind::of(args.nodes.paths.join(" "))

@@ -5,7 +5,7 @@ use zkcells::Version;
 use zkcells::tree::Entry;
 use zkcells_change::fields::{self, FieldEdit, FieldName, MAX_PATCHED_FIELDS, MissingFields};
 
-use crate::change::data::{self, IfMissing, PutRules};
+use crate::change::data::{self, IfMissing, PutRules, Value};
 use crate::change::targets::{self, LastName};
 use crate::change::{ChangeKind, JsonArgs, NewAclArgs, PlanArgs, Planner};
 use crate::context::Context;
@@ -34,7 +34,7 @@ pub(crate) struct SetArgs {
     json_check: JsonArgs,
     /// A node; wildcards are allowed
     path: String,
-    /// The new data; - reads it from standard input
+    /// The new data; - reads it from standard input, which must not be empty if the node has data
     #[arg(allow_negative_numbers = true)]
     value: String,
     #[command(flatten)]
@@ -82,6 +82,7 @@ pub(crate) struct PatchArgs {
 
 pub(super) async fn run(context: &mut Context, args: SetArgs) -> Result<(), Stop> {
     let data = Endpoint::data_of(&args.value, context.max_node_size()).await?;
+    let data = if args.value == "-" { Value::Input(data) } else { Value::Typed(data) };
     let conn = context.conn.clone();
     let matches = targets::nodes_of(context, &*conn, &args.path, LastName::MayMatch).await?;
     let rules = PutRules {
@@ -118,7 +119,8 @@ pub(super) async fn patch(context: &mut Context, mut args: PatchArgs) -> Result<
     let conn = context.conn.clone();
     let matches = targets::nodes_of(context, &*conn, &args.path, LastName::MayMatch).await?;
     let named_fields = edits.iter().map(|edit| edit.name().clone()).collect();
-    let kind = ChangeKind { named_fields, ..ChangeKind::of(subject) };
+    let is_by_position = edits.iter().any(FieldEdit::is_by_position);
+    let kind = ChangeKind { named_fields, is_by_position, ..ChangeKind::of(subject) };
     let planner = Planner::new(context, conn, &args.plan, kind);
     data::update(context, planner, matches, JsonArgs::default(), &compute).await.map(drop)
 }

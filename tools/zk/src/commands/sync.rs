@@ -6,7 +6,7 @@ use crate::change::sync::{SyncFlags, apply, check_slash, check_target};
 use crate::change::trees::TreeCopy;
 use crate::context::Context;
 use crate::exit::Stop;
-use crate::input::side::{Side, is_pattern, node_path, unexpanded};
+use crate::input::side::{Side, is_pattern, unexpanded};
 use crate::options::SideOptions;
 
 /// The arguments of `zk sync`.
@@ -15,8 +15,8 @@ use crate::options::SideOptions;
 Examples:
   zk sync /zk/nyc/app /zk/sjc/app               show the plan, and ask
   zk sync /zk/nyc/app /zk/sjc/app --yes         apply it
-  zk sync zk://old:2181/ zk://new:2181/ --yes   copy a whole ensemble
-  zk sync zk://old:2181/ zk://old:2181/kafka    the same, into a chroot of itself
+  zk sync zk://old:2181 zk://new:2181 --yes     copy a whole ensemble
+  zk sync zk://old:2181 zk://old:2181/kafka     the same, into a chroot of itself
   zk sync dir:conf /zk/nyc/conf                 from a directory, as in zk cp -r
   zk sync dir:conf '/zk/*/conf' --dry-run       exit with 3 if a cell has drifted
   zk sync --follow /zk/global/a '/zk/*/a' --target-auth digest:mirror.secret
@@ -24,7 +24,8 @@ Examples:
 
 zk copies data, ACLs, sequence counters, and the versions that Kafka and ClickHouse use
 as counters. At the end, it deletes the nodes that exist only in the target. It leaves
-ephemeral nodes alone. If the command is interrupted, run it again.
+ephemeral nodes alone. If the command is interrupted, run it again. A source without
+persistent children may have been wiped, so it deletes nodes only with --allow-empty.
 
 The source is read as of one zxid, without stopping its writers. Nothing is changed if
 the source is too busy for that, or if its servers are older than 3.6. Nothing is changed
@@ -33,8 +34,8 @@ deletes nothing, and exits with 3.
 
 A copy never grants more permissions than its source. With --no-acl, new nodes get the
 ACL of --acl instead. To write below protected nodes, zk may need credentials of any user
-(--auth), or else --open-temporarily. To let anyone read or write a protected node, or a
-new node below a protected parent, add --allow-public.
+(--auth), or else --open-temporarily. To let other clients gain access to a protected
+node, to protected data, or to a new node below a protected parent, add --allow-public.
 
 A sync from a directory deletes nothing unless you pass --prune. The file zknode.acls in
 that directory sets ACLs, in lines such as `secrets ENTRIES`. The files in
@@ -43,7 +44,8 @@ zk refuses to sync only one of its subdirectories.
 
 A trailing slash may come from an empty variable. So zk refuses a TARGET that ends with
 a slash, unless it is a root. If a SOURCE node ends with a slash, you must confirm on a
-terminal, even with --yes.
+terminal, even with --yes. The same holds for zk://HOST/ if the plan changes existing
+nodes, and for a directory such as dir:conf/ if the plan deletes nodes.
 
 With --follow, zk runs a mirror, which copies data and read permissions without a plan.
 TARGET must be new, or an existing copy of a mirror, and can have wildcards only in the
@@ -57,9 +59,6 @@ pub(crate) struct SyncArgs {
     /// From a directory: delete the nodes that have no file
     #[arg(long, conflicts_with = "keep")]
     prune: bool,
-    /// From a directory without files: delete nodes anyway
-    #[arg(long, requires = "prune")]
-    allow_empty: bool,
     #[command(flatten)]
     json_check: JsonArgs,
     #[command(flatten)]
@@ -102,8 +101,8 @@ pub(super) async fn run(context: &mut Context, args: SyncArgs) -> Result<(), Sto
         guards: args.flags.guards,
         json: args.json_check,
         prune: args.prune,
-        allows_empty: args.allow_empty,
+        allows_empty: args.flags.allow_empty,
         is_restore: false,
     };
-    apply(context, copy, &target, &args.target, node_path(&args.source), &args.flags).await
+    apply(context, copy, &target, &args.target, &args.flags).await
 }

@@ -16,15 +16,16 @@ use zkcells_change::Fingerprint;
 use zkcells_change::executor::{Approval, Proposal};
 use zkcells_change::journal::{Change, ChangeId, Ending, Header, Journal, Kind, Listed, Tree};
 use zkcells_change::rollout::{
-    Edit, Plan, Reversal, Reverts, Rollback, Rollout, RolloutEvent, Unsupervised,
+    Edit, Plan, Reversal, Reverts, Rollback, Rollout, RolloutEvent, Unsupervised, is_withheld,
 };
 use zkcells_change::rules::AclOrigin;
 use zkcells_data::inspect::item::Item;
 
+use crate::change::guards::CopyKind;
 use crate::change::identity::{self, Current, Pins};
 use crate::change::report::{self, View};
 use crate::change::terminal::{self, Executed};
-use crate::change::{ConfirmArgs, NewAclArgs, PlanArgs, quotas};
+use crate::change::{ConfirmArgs, NewAclArgs, PlanArgs, earlier_runs, quotas};
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::input::location::resolve_local;
@@ -36,7 +37,7 @@ use crate::term::prompt;
 const SHOW_HINT: &str = "--show PATH prints the old data or ACL of a node";
 const ORIGINALS_NOTE: &str =
     "the copies stay, and nodes that were consumed since the move may return";
-const COPY_GONE_NOTE: &str = "some copies are gone, so this restores nodes that were consumed or deleted since the move; zk mv would move only the present nodes back";
+const COPY_GONE_NOTE: &str = "some copies are gone, so this restores nodes that were consumed or deleted since the move; with --yes, only the present nodes move back";
 const REPEAT_NOTE: &str = "a rollback was started before, so this may also revert a later run of the change, or restore nodes that were consumed since";
 
 /// The arguments of `zk undo`.
@@ -50,7 +51,8 @@ Undo reverts each node that is still as the change left it, even if another clie
 made the same write or delete. Deleted nodes get their data, ACLs and sequence counters
 back. If another client has changed a node since, undo leaves that node alone, and exits
 with 3. If an undo is incomplete, run it again: it skips the nodes that are already
-reverted. You can also undo an undo.
+reverted. You can also undo an undo. If an earlier, unfinished run of the same command is
+still in place, undo names that run, and exits with 3.
 
 Old data is kept in a journal that only you can read, in ~/.local/state/zkcells/journal.
 Set ZK_JOURNAL to another directory, or to `off`. The journal keeps up to 1,000 changes
@@ -61,10 +63,11 @@ expired changes.
 Rare cases:
   - The undo of a move cannot be undone. If a move is two changes, its copy cannot be
     undone either; see zk mv --help.
-  - Two undos could restore consumed nodes, such as queue items, so you must confirm them
-    on a terminal, without --yes: undoing a change again after a complete rollback, and
-    undoing a move after some of the moved nodes were deleted, which then exits with 3.
-    --yes is enough if the change has unconfirmed writes, which may have arrived since.
+  - A client may have consumed a node that an earlier undo may have restored, or whose
+    moved copy is gone. So zk restores it only if you confirm on a terminal, without --yes.
+    Otherwise zk names it, and exits with 3. A missing directory still returns whole.
+  - Undoing a change again after a complete rollback also needs a terminal, unless the
+    change has unconfirmed writes, which may have arrived since.
 
 Examples:
   zk undo             revert the latest change, after a confirmation
@@ -410,6 +413,11 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
         }
     }
     match Ending::after_rolling_back(&rollback.problems) {
+        Ending::Unfinished if rollback.problems.iter().any(is_withheld) => print_message(format!(
+            "not rolled back: {}; to review them, run zk undo {} on a terminal, without --yes",
+            report::counted_problems(&rollback.problems, 0, "node"),
+            listed.id
+        )),
         Ending::Unfinished => print_message(unfinished(listed.id)),
         Ending::PartlyRolledBack if rollback.has_written => print_message(format!(
             "not rolled back: {}; {SHOW_HINT}",
@@ -421,7 +429,10 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
         _ if !rollback.has_written => print_message("there was nothing to roll back"),
         _ => {}
     }
-    if listed.header.is_move() && !rollback.problems.is_empty() {
+    if earlier_runs::mention_if_in_place(context, listed.id, &listed.header).await {
+        context.count_difference();
+    }
+    if listed.header.is_move() && !rollback.problems.iter().all(is_withheld) {
         print_message(
             "to remove copies that stay, compare the trees with zk diff, and then use zk rm -r",
         );
@@ -444,6 +455,10 @@ async fn undo_round(
     if is_repeat {
         original.rollout.forget_reverted();
     }
+    let is_unattended = args.confirm.yes || !prompt::is_possible();
+    if is_unattended {
+        original.rollout.withhold_doubtful_restores();
+    }
     let reverted = original.rollout.reverted_edits();
     if reverted > 0 && !rollback.has_written {
         let edits = counted(reverted, "edit");
@@ -453,8 +468,15 @@ async fn undo_round(
     }
     let conn = identity::connect(context, &original);
     let pins = pin_trees(context, &*conn, &mut original, args).await?;
-    let Reversal { plan, mut unreverted, unreachable, reverts, lacks_created_node, .. } =
-        original.rollout.reversal(&*conn).await;
+    let Reversal {
+        plan,
+        mut unreverted,
+        unreachable,
+        reverts,
+        restores_consumed,
+        restores_again,
+        ..
+    } = original.rollout.reversal(&*conn).await;
     // An I/O error is a problem of this machine, not an outage that `--partial` may skip.
     if let Some(io_error) = unreachable.iter().find(|err| err.kind() == ErrorKind::Io) {
         return Err(io_error.clone().into());
@@ -466,7 +488,6 @@ async fn undo_round(
     }
     let done = original.rollout.plan();
     let is_only_delete = done.is_move && done.creates() == 0;
-    let restores_consumed = done.is_move && lacks_created_node && plan.creates() > 0;
     if restores_consumed {
         context.count_difference();
     }
@@ -476,18 +497,17 @@ async fn undo_round(
         check_distinct_sides(&*conn, done, &plan).await?;
     }
     // After an unconfirmed write, a missing or changed node may be that write's doing.
-    if (args.confirm.yes || !prompt::is_possible())
+    if is_unattended
+        && is_repeat
+        && !rollback.has_written
         && !args.confirm.dry_run
-        && !plan.is_empty()
+        && (!plan.is_empty() || unreverted.iter().any(is_withheld))
         && !original.rollout.has_unconfirmed_writes()
     {
-        if is_repeat && !rollback.has_written {
-            return Err(needs_review(
-                "this change was already rolled back, or its undo was undone, so a repeat would revert later writes, or restore consumed nodes",
-            ));
-        } else if restores_consumed && listed.ending == Some(Ending::Done) {
-            return Err(needs_review(COPY_GONE_NOTE));
-        }
+        let why = "this change was already rolled back, or its undo was undone, so a repeat would revert later \
+                   writes, or restore consumed nodes; nothing was changed; to review this plan, run it on a \
+                   terminal without --yes";
+        return Err(Error::from(ErrorKind::Cancelled).with_detail(why).into());
     }
     // Even an empty plan needs confirmation if it closes an interrupted change, or if a cell may recover.
     let asks_if_empty = listed.ending.is_none() || !unreachable.is_empty();
@@ -509,7 +529,10 @@ async fn undo_round(
         }
         // Neither a rollback that was killed, nor that of an unconfirmed write, is recorded.
         let may_revert_twice = original.rollout.is_rolling_back()
-            && (reverted == 0 || listed.ending.is_none() || plan.unconfirmed_nodes() > 0);
+            && (reverted == 0
+                || listed.ending.is_none()
+                || plan.unconfirmed_nodes() > 0
+                || restores_again);
         view.notes.extend((may_revert_twice && !plan.is_empty()).then(|| REPEAT_NOTE.into()));
         view.notes.extend(restores_consumed.then(|| COPY_GONE_NOTE.into()));
         view.notes.extend((is_only_delete && !plan.is_empty()).then(|| ORIGINALS_NOTE.into()));
@@ -517,9 +540,8 @@ async fn undo_round(
         let mut change = inverse_of(context, &*conn, (id, &original), plan, &pins).await?;
         change.header.no_undo = args.no_undo;
         quotas::check_plan(context, &change).await?;
-        let mut proposal = Proposal::new(change);
+        let mut proposal = Proposal::new(change, context.new_acls(&conn));
         proposal.consent.always_asks = true;
-        proposal.namespace = context.namespace();
         let approved = terminal::approve(context, &*conn, proposal, view, &plan_args).await;
         let Some(approved) = approved? else { return Ok(ControlFlow::Break(())) };
         let plan = approved.assessed.change().rollout.plan();
@@ -538,6 +560,9 @@ async fn undo_round(
     }
     drop(original);
     file.add_event(&RolloutEvent::RollingBack);
+    for event in reverts.iter().flat_map(Reverts::announcements) {
+        file.add_event(&event);
+    }
     let mut note_finished = |undo: &Rollout| {
         // Without these events, a repeat looks at all nodes again, and says so.
         Reverts::events(&reverts, undo).iter().flatten().for_each(|event| file.add_event(event));
@@ -550,7 +575,7 @@ async fn undo_round(
         let executed =
             terminal::write_then(context, &conn, execution, &view, &mut note_finished).await;
         (written, skipped) = match executed {
-            Ok(Executed::Applied(plan, skipped)) => (plan, skipped),
+            Ok(Executed::Applied(undo, skipped)) => (undo.into_plan(), skipped),
             failed => {
                 file.end(earlier_ending.unwrap_or(Ending::Unfinished));
                 failed?;
@@ -570,14 +595,6 @@ async fn undo_round(
     let kept = earlier_ending.filter(|_| !rollback.problems.is_empty());
     file.end(kept.unwrap_or_else(|| Ending::after_rolling_back(&rollback.problems)));
     Ok(ControlFlow::Continue(()))
-}
-
-/// Returns the refusal of an undo whose `danger` the user of `--yes` could not know.
-fn needs_review(danger: &str) -> Stop {
-    let why = format!(
-        "{danger}; nothing was changed; to review this plan, run it on a terminal without --yes"
-    );
-    Error::from(ErrorKind::Cancelled).with_detail(why).into()
 }
 
 fn unfinished(id: ChangeId) -> String {
@@ -633,9 +650,20 @@ pub(super) async fn apply(context: &mut Context, args: ApplyArgs) -> Result<(), 
     }
     let acl_origin =
         if new_acls.stated.is_empty() { change.header.acl_origin } else { AclOrigin::Requested };
-    let Header { title, kind, schedule, is_for_quotas, no_undo, is_partial, drops_acls, .. } =
-        change.header;
+    let Header {
+        title,
+        arguments,
+        kind,
+        schedule,
+        is_for_quotas,
+        no_undo,
+        is_partial,
+        drops_acls,
+        ..
+    } = change.header;
     change.header = Header::new(title, kind);
+    change.header.arguments = arguments;
+    change.header.is_partial = is_partial;
     change.header.schedule = schedule;
     change.header.is_for_quotas = is_for_quotas;
     change.header.drops_acls = drops_acls;
@@ -648,8 +676,8 @@ pub(super) async fn apply(context: &mut Context, args: ApplyArgs) -> Result<(), 
         context.count_difference();
     }
     let plan_args = PlanArgs::confirming(args.confirm);
-    let mut proposal = Proposal::new(change);
+    let mut proposal = Proposal::new(change, new_acls);
     proposal.consent.always_asks = true;
-    proposal.namespace = context.namespace();
-    terminal::execute(context, &conn, proposal, View::default(), &plan_args).await.map(drop)
+    let view = View { copy_kind: CopyKind::Saved, ..View::default() };
+    terminal::execute(context, &conn, proposal, view, &plan_args).await.map(drop)
 }

@@ -25,10 +25,11 @@ use zkcells_text::file_names::node_name;
 
 use super::backup::{Selection, select};
 use crate::change::data::{Put, PutRules, Puts};
+use crate::change::guards::{CopyKind, PublicArgs};
 use crate::change::{ChangeKind, JsonArgs, NewAclArgs, PlanArgs, Planner};
 use crate::context::Context;
 use crate::exit::{FAILED, Stop};
-use crate::input::args::AlwaysRecursive;
+use crate::input::args::{AlwaysRecursive, RootArgs};
 use crate::input::last_archive::{Histories, History, LastArchive, NewArchive};
 use crate::input::location::Location;
 use crate::input::new_file::{NewFile, file_error};
@@ -80,12 +81,18 @@ Examples:
   zk unzip vt.zip /zk/sjc/old     write /zk/nyc/vt/a to /zk/sjc/old/zk/nyc/vt/a
 
 Existing data is overwritten, and nothing is deleted. Archives have no ACLs, so an
-archive in which zk zip has marked protected nodes is refused without --no-acl. A partial
-archive needs --partial.")]
+archive in which zk zip has marked protected nodes is refused without --no-acl. If
+unauthenticated clients could then read such a node, also pass --acl or --allow-public.
+A partial archive needs --partial. To overwrite nodes at their original paths, add
+--force-top, because / may be all that an empty variable has left of a path.")]
 pub(crate) struct UnzipArgs {
     /// Also write protected nodes, without their ACLs
     #[arg(long)]
     no_acl: bool,
+    #[command(flatten)]
+    public: PublicArgs,
+    #[command(flatten)]
+    root: RootArgs,
     /// A zip archive
     file: PathBuf,
     /// The prefix for the full paths in the archive; / restores the original paths
@@ -290,7 +297,13 @@ pub(super) async fn unzip(context: &mut Context, args: UnzipArgs) -> Result<(), 
         }
         print_message("this archive is partial");
     }
-    let kind = ChangeKind { stated_acl: args.new_acl.parse()?, ..ChangeKind::of(&args.path) };
+    let kind = ChangeKind {
+        consent: args.root.consent(),
+        stated_acl: args.new_acl.parse()?,
+        acl_origin: args.public.origin(),
+        copy_kind: CopyKind::Trees,
+        ..ChangeKind::of(&args.path)
+    };
     let planner = Planner::new(context, context.conn.clone(), &args.plan, kind);
     // Like a backup, an archive has data that was on servers.
     let mut puts = Puts::new(planner, PutRules::new(JsonArgs { allow_invalid_json: true }));
@@ -315,6 +328,7 @@ pub(super) async fn unzip(context: &mut Context, args: UnzipArgs) -> Result<(), 
         let is_protected = is_protected.map_err(|err| failed(err.into()))?;
         if is_protected {
             puts.planner.note_dropped_acls();
+            puts.planner.origins().add_protected(&path);
         }
         if is_protected && !args.no_acl {
             let why = "it is protected, but the archive lacks its ACL; use zk backup and zk restore, \

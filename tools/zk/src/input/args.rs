@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use zkcells::recipes::{Layout, Wait};
+use zkcells_change::executor::Consent;
 use zkcells_change::plans::Secrets;
 
 /// Accepts `-r` and `-R` in subcommands that are always recursive, since their Unix namesakes take them.
@@ -12,6 +13,20 @@ use zkcells_change::plans::Secrets;
 pub(crate) struct AlwaysRecursive {
     #[arg(id = "recursive", short = 'r', short_alias = 'R', long, hide = true)]
     pub(crate) is_given: bool,
+}
+
+/// The option of the copies for which `/` may be an empty variable.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub(crate) struct RootArgs {
+    /// If a path is only /: allow deleting or overwriting nodes below it
+    #[arg(long)]
+    force_top: bool,
+}
+
+impl RootArgs {
+    pub(crate) fn consent(self) -> Consent {
+        Consent { accepts_tops: self.force_top, ..Consent::default() }
+    }
 }
 
 /// The option of the subcommands that print values which the user has not asked for by name.

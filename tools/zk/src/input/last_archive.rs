@@ -121,15 +121,23 @@ impl NewArchive<'_> {
         };
         let with_roots: BTreeSet<&str> =
             last.paths.iter().filter(is_saved_again).map(|it| cell_of(it.as_str())).collect();
+        let cells: BTreeSet<&str> = roots.iter().map(|it| cell_of(it.as_str())).collect();
         let mut seen = BTreeSet::new();
         for path in last.paths.iter().filter(is_selected) {
             let cell = cell_of(path.as_str());
             // A cell that is no longer configured has no root.
-            if seen.insert(cell) && !with_roots.contains(cell) && has_cell(conn, path).await? {
+            if !seen.insert(cell) || with_roots.contains(cell) || !has_cell(conn, path).await? {
+                continue;
+            }
+            // New matches in an old directory have only taken the place of the saved ones.
+            let is_rotated = match last.created_by(cell).filter(|_| cells.contains(cell)) {
+                Some(saved) => has_ancestor_from(conn, path, saved).await?,
+                None => false,
+            };
+            if !is_rotated {
                 return Ok(Some((path, "its cell has lost all saved subtrees")));
             }
         }
-        let cells: BTreeSet<&str> = roots.iter().map(|it| cell_of(it.as_str())).collect();
         let is_in_selected_cell =
             |path: &ZkPath| cells.contains(cell_of(path.as_str())) || is_saved_again(&path);
         let histories = last.histories.iter().filter(|it| is_in_selected_cell(&it.path));

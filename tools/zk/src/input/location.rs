@@ -30,7 +30,7 @@ pub(crate) struct FilterArgs {
     /// Skip this subtree on both sides. The path has no wildcards, and is relative to the root of each subtree that is read: in a backup of /zk, write nyc/app/locks. If it matches nothing, sync and restore fail
     #[arg(long, value_name = "SUBPATH")]
     pub(crate) exclude: Vec<String>,
-    /// Ignore ACLs, which is faster
+    /// Do not compare or copy ACLs
     #[arg(long)]
     no_acl: bool,
     /// Ignore sequence counters, and the versions that Kafka and ClickHouse use as counters

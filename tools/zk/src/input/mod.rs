@@ -3,6 +3,7 @@
 pub(crate) mod acl;
 pub(crate) mod address;
 pub(crate) mod args;
+pub(crate) mod arguments;
 pub(crate) mod data_reader;
 pub(crate) mod descendants;
 pub(crate) mod directory;

@@ -24,7 +24,7 @@ use zkcells_os::process::Parent;
 use zkcells_server::Limits;
 
 use self::access::ExposureArgs;
-use crate::child::cells::{OWN_SERVER_VARIABLE, without_configuration};
+use crate::child::cells::{OWN_SERVER_VARIABLE, ZkPaths, without_configuration};
 use crate::child::supervisor::report_spawn_error;
 use crate::exit::FAILED;
 use crate::sys::command::{exec, resolve};
@@ -180,7 +180,7 @@ fn exec_with_server(
     command.args(args.command().iter().skip(1));
     process::restore_max_open_files(&mut command);
     if !serves_cells {
-        command.envs(without_configuration());
+        command.envs(without_configuration(ZkPaths::OnServer));
     }
     let mut lines = server.stdout.take().map(BufReader::new).into_iter().flat_map(BufRead::lines);
     // The first line of the server ends with its address. With --control, the second ends with the control address.
