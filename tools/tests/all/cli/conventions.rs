@@ -438,7 +438,7 @@ async fn an_exported_file_keeps_its_acl_however_it_is_copied_back() {
     for (source, node, expected) in [
         ("out/config", "/zk/sjc/a", "ip:"),
         ("-r out/config", "/zk/sjc/b", "ip:"),
-        ("--no-acl out/config", "/zk/sjc/c", "world:"),
+        ("--no-acl --allow-public out/config", "/zk/sjc/c", "world:"),
         ("out/name", "/zk/sjc/d", "world:"),
     ] {
         wrong.extend(fleet.mismatch(&format!("cp {source} {node}"), 0, ""));
@@ -447,6 +447,7 @@ async fn an_exported_file_keeps_its_acl_however_it_is_copied_back() {
             wrong.push(format!("{source}: expected {expected}, found {acl}"));
         }
     }
+    wrong.extend(fleet.mismatch("cp --no-acl out/config /zk/sjc/e", 1, "--allow-public"));
     wrong.extend(fleet.mismatch("cp out/config /zk/sjc/app/config", 1, "allows more"));
     assert!(wrong.is_empty(), "{wrong:#?}");
 }

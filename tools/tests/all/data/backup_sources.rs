@@ -130,7 +130,7 @@ fn a_chroot_replaces_no_whole_ensemble() {
     {
         assert!(site.zk(line, 2).contains("--force-top"), "{line}");
     }
-    assert!(site.zk("restore cfg zk://HOST/ --force-top", 1).contains("delete  /foreign"));
+    assert!(site.zk("restore cfg zk://HOST --force-top", 1).contains("delete  /foreign"));
     site.zk("backup zk://HOST/ -o whole", 0);
     site.zk("--offline whole backup / -o again", 0);
     site.zk("restore again zk://memory:/ --yes", 0);
@@ -267,10 +267,9 @@ fn a_backup_records_an_unusable_cell_and_its_restore_skips_that_cell() {
             let printed = site.zk(&format!("backup {path} -o part"), 3);
             assert_eq!(printed.matches("backup /zk/a").count(), 1, "{printed}");
             site.zk("set /zk/nyc/kafka/hosts changed", 0);
-            assert!(
-                site.zk("restore part --only /zk --yes --partial", 3)
-                    .contains("the backup is partial")
-            );
+            let target = if path == "/zk" { "--only /zk" } else { "/ --force-top" };
+            let restore = format!("restore part {target} --yes --partial");
+            assert!(site.zk(&restore, 3).contains("the backup is partial"));
             assert_eq!(site.zk("cat /zk/nyc/kafka/hosts", 0), "k");
             std::fs::remove_file(site.dir.dir.join("part")).unwrap();
         }
