@@ -49,7 +49,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         Counter::new(conn.clone(), "/thumbnails/last-id").reserve(images.len().try_into()?).await?;
     let jobs = ids.zip(images).map(|(id, image)| NewItem::json(&Job { id, image: image.into() }));
     let queue =
-        Queue::new(conn.clone(), "/thumbnails/jobs").with_max_len(1000).with_max_attempts(3);
+        Queue::new(conn.clone(), "/thumbnails/jobs").with_max_len(1000).with_max_attempts(5);
     queue.put_all(jobs.collect::<Result<Vec<_>, _>>()?).await?;
 
     let workers = (1..=3).map(|number| {
@@ -75,17 +75,21 @@ async fn work(
     let membership = workers.join(&name, "").await?;
     println!("{name} has joined; the group has {} members", workers.members().await?.len());
     let storage = Semaphore::new(conn, "/thumbnails/storage", 2);
-    // The loop removes a job after `Ok`. After an error it retries the job, and sets it aside after three attempts. An
+    // The loop removes a job after `Ok`. After an error it retries the job, and sets it aside after five attempts. An
     // outage of another cell uses no attempt, so `?` is safe on any call of zkcells.
     let run = queue.run_json(until_drained(&queue), async |job: Job, delivery| {
         let permit = storage.acquire().until(delivery.stopped()).await?;
         // The work stops if the permit or the claim is lost.
         let resized = permit.run(async |_| resize(&job, config.get().width).await).await?;
-        match &resized {
+        match resized {
             Ok(()) => println!("job {} is done: {}", job.id, job.image),
-            Err(why) => println!("job {} has failed: {why}", job.id),
+            Err(why) => {
+                println!("job {} has failed: {why}", job.id);
+                // No retry can turn this file into an image.
+                delivery.set_aside().await?;
+            }
         }
-        Ok(resized?)
+        Ok(())
     });
     run.await?;
     membership.leave().await;

@@ -26,7 +26,8 @@ use futures::future::{BoxFuture, OptionFuture, Shared};
 use tokio::sync::watch;
 
 use super::Queue;
-use super::layout::{Dirs, ItemName, earlier_attempts, is_delayed};
+use super::layout::{Dirs, ItemName, is_delayed, is_retry};
+use super::skipped::{Decoder, Skipped};
 use crate::conn::Conn;
 use crate::model::{
     Batching, Error, ErrorKind, Lease, Moment, Op, Read, ReadReply, Reply, Request, Result, ZkPath,
@@ -77,8 +78,9 @@ fn is_stale(listing: Option<&Stale>) -> bool {
 pub(super) struct Local {
     /// The names that have a `Ticket`.
     reserved: HashMap<String, ItemReservation>,
-    /// The names that should have been set aside, and cannot be. They are not chosen again.
-    pub(super) stuck: HashSet<String>,
+    pub(super) skipped: Skipped,
+    /// Until then, new items go before retries, because a retry has failed again.
+    new_items_first_until: Option<Moment>,
     /// The items that were removed since the last choice.
     removed: Vec<ZkPath>,
     /// The lanes that got items since the last choice. Their watch events may still be on the way.
@@ -94,9 +96,9 @@ struct ItemReservation {
 }
 
 impl Local {
-    /// Whether a clone is claiming the item `name`, or holds it.
-    fn is_reserved(&self, name: &str) -> bool {
-        self.stuck.contains(name) || self.reserved.contains_key(name)
+    /// Whether a take with `decoder` may choose the item `name`: it does not skip it, and no clone has a ticket for it.
+    fn is_open(&self, name: &str, decoder: Decoder) -> bool {
+        !self.skipped.contains(name, decoder) && !self.reserved.contains_key(name)
     }
 }
 
@@ -105,6 +107,8 @@ impl Local {
 pub(super) struct Ticket {
     pub(super) item: ZkPath,
     id: u64,
+    /// When the item was claimed, if it is a retry that has not succeeded.
+    retry_start: Option<Moment>,
     local: Arc<watch::Sender<Local>>,
 }
 
@@ -116,7 +120,7 @@ impl Ticket {
             local.reserved.insert(item.name().to_owned(), reservation);
             false
         });
-        Ticket { item, id, local: local.clone() }
+        Ticket { item, id, retry_start: None, local: local.clone() }
     }
 
     /// Records that the item no longer exists.
@@ -128,8 +132,14 @@ impl Ticket {
         });
     }
 
-    /// Reserves the item only as long as `lease` is valid.
-    pub(super) fn set_lease(&self, lease: &Lease) {
+    /// Records that the item was acknowledged. Any other end of a claim is treated as a failure.
+    pub(super) fn note_success(&mut self) {
+        self.retry_start = None;
+    }
+
+    /// Records that the item is claimed. From now on, it is reserved only as long as `lease` is valid.
+    pub(super) fn note_claim(&mut self, lease: &Lease) {
+        self.retry_start = is_retry(self.item.name()).then(Moment::now);
         self.local.send_modify(|local| {
             let reservation = ItemReservation { ticket_id: self.id, lease: Some(lease.clone()) };
             local.reserved.insert(self.item.name().to_owned(), reservation);
@@ -139,7 +149,9 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
+        let until = self.retry_start.map(|start| Moment::after(start.elapsed()));
         self.local.send_if_modified(|local| {
+            local.new_items_first_until = local.new_items_first_until.max(until);
             let name = self.item.name();
             local.reserved.get(name).is_some_and(|it| it.ticket_id == self.id)
                 && local.reserved.remove(name).is_some()
@@ -155,11 +167,30 @@ pub(super) enum Choice {
     Wait(Vec<BoxFuture<'static, ()>>),
 }
 
+/// The items that one pass over the lanes considers.
+#[derive(Clone, Copy)]
+enum Pass {
+    All,
+    /// The items that no worker has postponed, including those that were put with a delay.
+    New,
+    Retries,
+}
+
+impl Pass {
+    fn includes(self, name: &str) -> bool {
+        match self {
+            Pass::All => true,
+            Pass::New => !is_retry(name),
+            Pass::Retries => is_retry(name),
+        }
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Backlog {
     lanes: Vec<Lane>,
     lanes_listing: Option<Stale>,
-    /// When the layout was last checked, and missing directories were created.
+    /// When the layout was last checked, missing directories were created, and the skipped items were pruned.
     prepared: Option<Moment>,
     contention: Contention,
     /// How many claims have failed because of other workers.
@@ -231,24 +262,35 @@ impl Backlog {
         let empty = self.lanes.iter_mut().filter(|lane| lane.names.is_empty());
         try_join_all(empty.map(|lane| lane.relist_if_stale(&queue.conn, dirs))).await?;
         let mut claimed = HashSet::new();
-        let mut lanes: Vec<&mut Lane> = self.lanes.iter_mut().collect();
-        // Items that keep failing are due again and again, so they take turns with the others.
-        if self.chose_retry {
-            lanes.sort_by_key(|lane| is_delayed(&lane.dir));
-        }
         let is_probed = self.contention.spread > 0;
-        for lane in lanes {
-            let items = lane.choose(queue, dirs, want, &mut self.contention, &mut claimed).await?;
-            if items.is_empty() {
-                continue;
+        for &pass in self.passes(queue) {
+            for lane in &mut self.lanes {
+                let items = lane
+                    .choose(queue, dirs, pass, want, &mut self.contention, &mut claimed)
+                    .await?;
+                if items.is_empty() {
+                    continue;
+                }
+                self.chose_retry = items.iter().any(|item| is_retry(item.name()));
+                let tickets =
+                    items.into_iter().map(|item| Ticket::new(item, &queue.shared.local)).collect();
+                return Ok(Choice::Items { tickets, is_probed });
             }
-            let tickets: Vec<_> =
-                items.into_iter().map(|item| Ticket::new(item, &queue.shared.local)).collect();
-            self.chose_retry =
-                tickets.iter().any(|ticket| earlier_attempts(ticket.item.name()).is_some());
-            return Ok(Choice::Items { tickets, is_probed });
         }
         self.reasons_to_look_again(queue, dirs, &claimed).await.map(Choice::Wait)
+    }
+
+    /// Returns the passes of the next choice.
+    ///
+    /// Items that keep failing are due again and again, so they take turns with new items. Turns by count alone would
+    /// give slow failures nearly all the time, and turns by time alone would not hold back instant failures.
+    fn passes(&self, queue: &Queue) -> &'static [Pass] {
+        let until = queue.shared.local.borrow().new_items_first_until;
+        if self.chose_retry || until.is_some_and(|until| !until.is_past()) {
+            &[Pass::New, Pass::Retries]
+        } else {
+            &[Pass::All]
+        }
     }
 
     fn apply_local_changes(&mut self, queue: &Queue) {
@@ -278,6 +320,7 @@ impl Backlog {
     async fn list_lanes(&mut self, queue: &Queue, dirs: &Dirs) -> Result<()> {
         if self.prepared.is_none_or(|prepared| prepared.elapsed() > RECHECK_AFTER / 2) {
             dirs.prepare(&queue.conn, &queue.acl).await?;
+            forget_departed_items(queue, dirs).await?;
             self.prepared = Some(Moment::now());
         }
         let (paths, hint) = if dirs.is_native() {
@@ -321,7 +364,7 @@ impl Backlog {
             reasons.push(relist.boxed());
             // An item that became due during this choice must count too.
             let is_open = |name: &&String| {
-                !claimed.contains(*name) && !queue.shared.local.borrow().is_reserved(name)
+                !claimed.contains(*name) && queue.shared.local.borrow().is_open(name, queue.decoder)
             };
             if let Some(due) =
                 lane.names.iter().map(|name| &name.0).find(is_open).and_then(|name| dirs.due(name))
@@ -351,21 +394,22 @@ impl Lane {
         &mut self,
         queue: &Queue,
         dirs: &Dirs,
+        pass: Pass,
         want: usize,
         contention: &mut Contention,
         claimed: &mut HashSet<String>,
     ) -> Result<Vec<ZkPath>> {
         let needs_listing =
-            !dirs.is_append_only(&self.dir) || self.first(queue, dirs, want).len() < want;
+            !dirs.is_append_only(&self.dir) || self.first(queue, dirs, pass, want).len() < want;
         let mut is_fresh = needs_listing && self.relist_if_stale(&queue.conn, dirs).await?;
         let spread = contention.spread;
         if spread == 0 {
-            return Ok(self.first(queue, dirs, want));
+            return Ok(self.first(queue, dirs, pass, want));
         }
         // The probe must get past the items that others have taken, which may be more than last time.
         let mut probe_len = 2 * contention.taken_by_others + spread * want;
         loop {
-            let first = self.first(queue, dirs, probe_len);
+            let first = self.first(queue, dirs, pass, probe_len);
             if first.is_empty() {
                 return Ok(first);
             }
@@ -402,8 +446,8 @@ impl Lane {
         }
     }
 
-    /// Returns the first `count` items that are due and have no ticket.
-    fn first(&self, queue: &Queue, dirs: &Dirs, count: usize) -> Vec<ZkPath> {
+    /// Returns the first `count` items of `pass` that are due and [open](Local::is_open).
+    fn first(&self, queue: &Queue, dirs: &Dirs, pass: Pass, count: usize) -> Vec<ZkPath> {
         let local = queue.shared.local.borrow();
         let now = wall_clock();
         let due = self
@@ -411,7 +455,7 @@ impl Lane {
             .iter()
             .map(|name| &name.0)
             .take_while(|name| dirs.due(name).is_none_or(|due| due <= now));
-        let open = due.filter(|name| !local.is_reserved(name));
+        let open = due.filter(|name| pass.includes(name) && local.is_open(name, queue.decoder));
         open.take(count).map(|name| self.dir.child(name)).collect()
     }
 
@@ -472,6 +516,18 @@ impl Lane {
         }
         Ok(claims)
     }
+}
+
+/// Forgets the skipped items that have left the queue.
+async fn forget_departed_items(queue: &Queue, dirs: &Dirs) -> Result<()> {
+    // Items that clones skip meanwhile are not in this copy, so an older listing cannot remove them.
+    let skipped = queue.shared.local.borrow().skipped.clone();
+    let departed = skipped.into_departed(&queue.conn, dirs).await?;
+    queue.shared.local.send_if_modified(|local| {
+        local.skipped.remove_all(&departed);
+        false
+    });
+    Ok(())
 }
 
 /// Like `read_many`, but with fewer, larger requests, because these replies are known to be small.

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 
 use super::backlog::Ticket;
 use super::layout::{Dirs, acl_for_move, attempts, first_name};
-use super::removal::{Removal, remove};
+use super::removal::{Removal, acknowledge, remove};
 use super::{Queue, SetAsideReason};
 use crate::conn::ConnExt;
 use crate::conn::engine::owned_node::OwnedNode;
@@ -151,7 +151,12 @@ impl Claim {
     /// `BadArguments` if it was.
     pub async fn ack_with(&mut self, ops: impl Into<Multi>) -> Result<()> {
         let ops = ops.into().into_ops().map_err(|err| err.with_op("ack"))?;
-        remove(std::slice::from_mut(self), ops).await.map_err(|err| err.with_op("ack"))
+        acknowledge(std::slice::from_mut(self), ops).await
+    }
+
+    /// Whether an acknowledgement is known to have been applied.
+    pub(super) fn is_acknowledged(&self) -> bool {
+        matches!(self.guard.removal, Removal::Done)
     }
 
     /// Moves the item to the queue's directory `failed`, where no worker takes it until [`Queue::requeue`].
@@ -189,8 +194,10 @@ impl Claim {
     /// Gives the item back after a failed attempt. No worker takes it for `delay`, and other items are delivered
     /// meanwhile.
     ///
-    /// When the delay is over, the item goes before the undelayed items of its priority. But after a worker has taken a
-    /// retried item, it prefers an undelayed item of any priority, so items that keep failing cannot block the queue.
+    /// When the delay is over, the item goes before the undelayed items of its priority. But retries take turns with new
+    /// items, so items that keep failing cannot starve the others. After a worker has taken a retried item, it prefers a
+    /// new item of any priority. If that retry fails again, the worker and its clones prefer new items for as long as
+    /// the retry took.
     ///
     /// # Errors
     ///
@@ -429,17 +436,18 @@ impl Attempt {
         }
         // `items` starts with the claim that was read for its stat.
         let parts = tickets.into_iter().zip(items.into_iter().skip(1)).zip(owned).zip(leases);
-        let claims = parts.map(|(((ticket, Node { data, stat }), (node, claim_stat)), lease)| {
-            ticket.set_lease(&lease);
-            let token = Token::of(&self.session, LockMode::Exclusive, claim_stat.czxid);
-            let guard = Guard::new(Grant { conn: self.conn.clone(), lease, token }, node);
-            let guard = ClaimGuard {
-                grant: guard.held().clone(),
-                inner: Some(guard),
-                removal: Removal::NotDone,
-            };
-            Claim { guard, ticket, data, rest: Vec::new(), stat, context: self.context.clone() }
-        });
+        let claims =
+            parts.map(|(((mut ticket, Node { data, stat }), (node, claim_stat)), lease)| {
+                ticket.note_claim(&lease);
+                let token = Token::of(&self.session, LockMode::Exclusive, claim_stat.czxid);
+                let guard = Guard::new(Grant { conn: self.conn.clone(), lease, token }, node);
+                let guard = ClaimGuard {
+                    grant: guard.held().clone(),
+                    inner: Some(guard),
+                    removal: Removal::NotDone,
+                };
+                Claim { guard, ticket, data, rest: Vec::new(), stat, context: self.context.clone() }
+            });
         Ok(claims.collect())
     }
 

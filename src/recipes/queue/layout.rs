@@ -228,9 +228,15 @@ impl Dirs {
         // A name must not repeat, because claims are named after it.
         let due = due.as_millis().max(self.due(name).unwrap_or_default().as_millis() + 1);
         let due = format!("{due:0DUE_DIGITS$}");
-        let lane = self.items.child(&format!("{priority}{DELAYED}"));
+        let lane = self.delayed_lane(first)?;
         is_number(&due, DUE_DIGITS)
             .then(|| lane.child(&format!("{priority}-{due}_{attempts:08x}-{sequence}+{first}")))
+    }
+
+    /// Returns the lane to which the item `name` moves when it is postponed; `None` unless the layout is native.
+    pub(super) fn delayed_lane(&self, name: &str) -> Option<ZkPath> {
+        let priority = name.get(..PRIORITY_DIGITS).filter(|_| self.is_native())?;
+        Some(self.items.child(&format!("{priority}{DELAYED}")))
     }
 
     /// Returns the Unix time before which the item `name` must not be taken.
@@ -328,10 +334,15 @@ pub(super) fn first_name(name: &str) -> &str {
 }
 
 /// Returns the attempts that the native item `name` had when it was last postponed.
-pub(super) fn earlier_attempts(name: &str) -> Option<u32> {
+fn earlier_attempts(name: &str) -> Option<u32> {
     let (head, _) = name.split_once('+')?;
     let (_, rest) = head.split_once('_')?;
     u32::from_str_radix(rest.get(..HEX_DIGITS)?, 16).ok()
+}
+
+/// Whether a worker has postponed the item `name`, with or without using an attempt.
+pub(super) fn is_retry(name: &str) -> bool {
+    earlier_attempts(name).is_some()
 }
 
 pub(super) fn is_delayed(lane: &ZkPath) -> bool {
@@ -361,7 +372,8 @@ pub enum SetAsideReason {
     Attempts,
     /// Its data could not be decoded.
     Undecodable,
-    /// A worker has called [`Claim::set_aside`](super::Claim::set_aside) before its last attempt.
+    /// A worker has called [`Claim::set_aside`](super::Claim::set_aside) or
+    /// [`Delivery::set_aside`](super::Delivery::set_aside) before its last attempt.
     Rejected,
 }
 

@@ -15,12 +15,14 @@
 //! An item stays in its node until it is removed, so it keeps its position when it is given back. Of two workers
 //! that claim one item, the one whose transaction creates the claim wins. `layout` has the nodes of other
 //! libraries, `backlog` chooses items, `claim` and `removal` have the transactions, and `run` is a worker's loop.
+//! `delivery` runs one handler, and `skipped` has the items that a worker passes over.
 //!
 //! Workers race for items. With a lock around the head of the queue, one frozen worker would stop all others for a
 //! session timeout.
 
 mod backlog;
 mod claim;
+mod delivery;
 mod fenced;
 mod idle;
 pub(crate) mod layout;
@@ -28,6 +30,7 @@ mod list;
 mod put;
 mod removal;
 mod run;
+mod skipped;
 #[cfg(test)]
 mod tests;
 
@@ -44,26 +47,26 @@ use tracing::warn;
 
 use self::backlog::{Backlog, Choice, Local};
 pub use self::claim::Claim;
+pub use self::delivery::Delivery;
 use self::fenced::Fence;
 use self::idle::IdlePlace;
 pub use self::layout::SetAsideReason;
 use self::layout::{Dirs, acl_for_move};
 pub use self::list::{ItemState, QueueItem};
 pub use self::put::NewItem;
-pub use self::run::Delivery;
+use self::skipped::Decoder;
 use super::common::{
     Grant, Layout, Wait, WaitLimit, check_writable, json, session_for_writes, wait_for_session,
 };
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
+use crate::model::panics::contain;
 use crate::model::{Acl, Error, ErrorKind, IntoPath, Moment, Multi, Result, Session, ZkPath};
-use crate::runtime::background::sleep;
+use crate::runtime::background::{Detached, sleep};
 use crate::runtime::backoff;
 
 /// The most items in one transaction.
 const MAX_BATCH: usize = 1000;
-/// How long an item waits that this worker cannot decode, but a newer release may.
-const UNDECODED_DELAY: Duration = Duration::from_secs(60);
 /// The pauses of a worker that is woken again and again, and finds that others have taken the items.
 const IDLE_PAUSES: [Duration; 3] = [Duration::ZERO, Duration::ZERO, Duration::from_millis(250)];
 /// The pause after `IDLE_PAUSES`. A wait of twice this length starts them again.
@@ -99,7 +102,11 @@ const MIN_TIME_IN_LINE: Duration = Duration::from_secs(10);
 ///   items. For delayed items, and in other libraries' layouts, the worker can notice them later, by 20 µs for each
 ///   waiting item.
 /// - While workers race for the same items, each chooses at random among the first 64 free items or batches of
-///   the most urgent priority. Use one worker if the order must be exact.
+///   the most urgent priority.
+/// - An item loses its position when it is [retried](Claim::retry_after) or postponed. That also happens after an error
+///   in [`run`](Self::run), if [`take_json`](Self::take_json) cannot decode it, and if its take is cancelled while
+///   [attempts are limited](Self::with_max_attempts). For an exact order, use one worker that calls
+///   [`take`](Self::take), set no limit on attempts, and give an item back only by dropping or releasing its claim.
 /// - Each put creates a short-lived *receipt* node, which keeps it from being applied twice. After a lost request, the
 ///   receipt can stay for a day, so that a late copy of the request fails. If the put's second attempt is rejected, for
 ///   example by a quota, the put reports `OutcomeUnknown`.
@@ -148,6 +155,8 @@ pub struct Queue {
     max_len: Option<usize>,
     max_attempts: Option<u32>,
     acl: Vec<Acl>,
+    /// Selects the skipped items. It is `Raw` except in the clone with which `take_json` takes.
+    decoder: Decoder,
     shared: Arc<SharedState>,
 }
 
@@ -175,6 +184,7 @@ impl Queue {
             max_len: None,
             max_attempts: None,
             acl: Vec::new(),
+            decoder: Decoder::Raw,
             shared: Arc::default(),
         }
     }
@@ -214,6 +224,8 @@ impl Queue {
 
     /// Makes puts wait while the queue has `max_len` items, delayed and claimed items included.
     ///
+    /// Items that are set aside do not count, but items that [no worker can decode](Self::take_json) do.
+    ///
     /// The limit is not stored, so set it in all producers. A put can miss items that workers
     /// [delay](Claim::retry_after) while it counts, and exceed the limit by that many. Needs the native layout.
     #[must_use]
@@ -226,7 +238,9 @@ impl Queue {
     ///
     /// A claim is counted even if its worker died, or it was part of a batch. If a take is cancelled while it claims an
     /// item, it [postpones](Claim::postpone) the item without a delay, so that claim is counted only if postponing
-    /// fails.
+    /// fails. That moves the item, so even a single worker can then take items out of order.
+    ///
+    /// With a limit, [`run`](Self::run) waits longer between the attempts of an item, so that they outlast an outage.
     ///
     /// The limit is not stored, so set it in all workers. Needs the native layout.
     #[must_use]
@@ -421,9 +435,13 @@ impl Queue {
     /// Like [`take`](Self::take), and decodes the item as JSON. It logs and skips the items that do not decode:
     ///
     /// - An item that is not JSON at all is set aside.
-    /// - JSON that is not a valid `T` may come from a newer release of your program. So it uses an
-    ///   [attempt](Self::with_max_attempts), and any worker can take it again a minute later. In the layouts of other
-    ///   libraries, which have no delays, it is set aside.
+    /// - JSON that is not a valid `T`, or whose decoding panics, may come from a newer release of your program. So it is
+    ///   left to other workers, without a delay and without using an [attempt](Self::with_max_attempts). In the layouts of
+    ///   other libraries, it is set aside.
+    ///
+    /// This queue and its clones log an item that they leave to others once. They do not take it as a `T` again, even if
+    /// its data is changed, but takes of other types still get it. **An item that no worker decodes stays ready**, and
+    /// counts for [`with_max_len`](Self::with_max_len), until you delete its node.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -434,20 +452,26 @@ impl Queue {
     /// claim.ack().await?;
     /// # Ok(()) }
     /// ```
+    ///
+    /// Errors and cancel safety are the same as for `take`.
     pub fn take_json<'a, T: DeserializeOwned + Send + 'a>(&self) -> Wait<'a, (T, Claim)> {
-        let this = self.clone();
+        let this = Queue { decoder: Decoder::json::<T>(), ..self.clone() };
         Wait::new("take", &self.path, async move |limit| {
             loop {
                 let claim = this.take_one(&limit).await?;
-                let err = match json::decode("take", claim.ticket.item.as_str(), claim.data()) {
-                    Ok(value) => return Ok((value, claim)),
-                    Err(err) => err,
+                let decode = || json::decode("take", claim.ticket.item.as_str(), claim.data());
+                let why = match contain(decode) {
+                    Some(Ok(value)) => return Ok((value, claim)),
+                    Some(Err(err)) => err.detail().unwrap_or_default().to_owned(),
+                    None => "decoding its data has panicked".to_owned(),
                 };
-                let may_decode_elsewhere = json::parse::<IgnoredAny>(claim.data()).is_some()
-                    && claim.attempt().is_some()
-                    && !claim.is_last_attempt();
-                let reason = (!may_decode_elsewhere).then_some(SetAsideReason::Undecodable);
-                this.skip(claim, reason, err.detail().unwrap_or_default()).await?;
+                let may_decode_elsewhere =
+                    json::parse::<IgnoredAny>(claim.data()).is_some() && claim.attempt().is_some();
+                if may_decode_elsewhere {
+                    this.leave_to_others(claim, why).await;
+                } else {
+                    this.set_aside(claim, SetAsideReason::Undecodable, &why).await?;
+                }
             }
         })
     }
@@ -456,11 +480,11 @@ impl Queue {
     ///
     /// Errors and cancel safety are the same as for [`Claim::ack`]. If one claim is lost, all items are given back.
     pub async fn ack_all(&self, mut claims: Vec<Claim>) -> Result<()> {
-        removal::remove(&mut claims, Vec::new()).await.map_err(|err| err.with_op("ack"))
+        removal::acknowledge(&mut claims, Vec::new()).await
     }
 
     /// Returns all items in the order in which they would be taken, then the items that are set aside. The result is
-    /// not an atomic snapshot.
+    /// not an atomic snapshot. The timeout starts again with each reply, so a long queue can take longer than one timeout.
     ///
     /// # Errors
     ///
@@ -535,30 +559,45 @@ impl Queue {
         Err(Error::new("queue", &dirs.root, ErrorKind::BadArguments).with_detail(why))
     }
 
-    /// Sets an item aside for `reason` during a take, or without one delays it. `why` is for the log.
+    /// Sets an item aside for `reason` during a take. `why` is for the log.
     ///
     /// After a transient error the item is free again, and a later take retries.
-    async fn skip(&self, claim: Claim, reason: Option<SetAsideReason>, why: &str) -> Result<()> {
+    async fn set_aside(&self, claim: Claim, reason: SetAsideReason, why: &str) -> Result<()> {
         use ErrorKind::{NoAuth, NotEmpty, QuotaExceeded, TooLarge};
         let item = claim.ticket.item.clone();
-        let moved = match reason {
-            Some(reason) => {
-                claim.set_aside_for(reason).await.map(|new| format!("set aside as {new}"))
-            }
-            None => claim.retry_after(UNDECODED_DELAY).await.map(|()| "retried in a minute".into()),
-        };
-        let warning = match moved {
+        let warning = match claim.set_aside_for(reason).await {
             Err(err) if err.is_transient() => return Ok(()),
             Err(err) if matches!(err.kind(), NoAuth | NotEmpty | QuotaExceeded | TooLarge) => {
-                self.shared.local.send_modify(|local| _ = local.stuck.insert(item.name().into()));
-                let action = if reason.is_some() { "set aside" } else { "delayed" };
-                format!("{why}, and is skipped because it cannot be {action}: {err}")
+                self.skip(&item);
+                format!("{why}, and is skipped because it cannot be set aside: {err}")
             }
             Err(err) => return Err(err),
-            Ok(outcome) => format!("{why}, so it is {outcome}"),
+            Ok(new) => format!("{why}, so it is set aside as {new}"),
         };
-        warn!(target: "zkcells::recipes", path = item.as_str(), warning, "a queue item is not delivered");
+        log_undelivered(&item, &warning);
         Ok(())
+    }
+
+    /// Gives back an item that this take cannot decode, and skips it from now on. `why` is for the log.
+    async fn leave_to_others(&self, claim: Claim, why: String) {
+        let item = claim.ticket.item.clone();
+        self.skip(&item);
+        // Only a move undoes the attempt, so the move must finish even if the take is cancelled.
+        let leave = async move {
+            let warning = match claim.postpone(Duration::ZERO).await {
+                Ok(()) => format!("{why}, so it is left to other workers"),
+                Err(err) => {
+                    format!("{why}, so it is left to other workers; the attempt may count: {err}")
+                }
+            };
+            log_undelivered(&item, &warning);
+        };
+        Detached::new(leave).await;
+    }
+
+    /// Keeps the takes with this queue's decoder from choosing `item` again.
+    fn skip(&self, item: &ZkPath) {
+        self.shared.local.send_modify(|local| local.skipped.insert(item, self.decoder));
     }
 
     async fn take_one(&self, limit: &WaitLimit) -> Result<Claim> {
@@ -597,6 +636,10 @@ impl Queue {
             }
         }
     }
+}
+
+fn log_undelivered(item: &ZkPath, warning: &str) {
+    warn!(target: "zkcells::recipes", path = item.as_str(), warning, "a queue item is not delivered");
 }
 
 /// The state of one call that takes items.
@@ -716,15 +759,15 @@ impl Take<'_> {
         for mut claim in claims {
             if !claim.decode() {
                 self.queue
-                    .skip(
+                    .set_aside(
                         claim,
-                        Some(SetAsideReason::Undecodable),
+                        SetAsideReason::Undecodable,
                         "its data is not in Curator's format",
                     )
                     .await?;
             } else if self.queue.max_attempts.is_some_and(|max| claim.attempt() > Some(max)) {
                 self.queue
-                    .skip(claim, Some(SetAsideReason::Attempts), "it has used up its attempts")
+                    .set_aside(claim, SetAsideReason::Attempts, "it has used up its attempts")
                     .await?;
             } else {
                 usable.push(claim);

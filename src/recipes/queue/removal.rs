@@ -26,6 +26,15 @@ pub(super) enum Removal {
     Done,
 }
 
+/// Like [`remove`], for items whose work has succeeded.
+pub(super) async fn acknowledge(claims: &mut [Claim], extra: Vec<MultiOp>) -> Result<()> {
+    remove(claims, extra).await.map_err(|err| err.with_op("ack"))?;
+    for claim in claims {
+        claim.ticket.note_success();
+    }
+    Ok(())
+}
+
 /// Removes the items of `claims` and applies `extra`, in one transaction.
 pub(super) async fn remove(claims: &mut [Claim], extra: Vec<MultiOp>) -> Result<()> {
     // A transaction without a known outcome can arrive late, even after its receipt was found missing.

@@ -1,26 +1,19 @@
 //! `Queue::run`: the loop of a worker, which takes items and runs the caller's handler for each.
 
-use std::fmt;
-use std::future::pending;
-use std::ops::Deref;
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::FutureExt as _;
-use futures::future::{Either, FusedFuture as _, select};
+use futures::future::{FusedFuture as _, select};
 use serde::de::DeserializeOwned;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::watch;
 use tokio::task::unconstrained;
 use tracing::warn;
 
-use super::removal::Removal;
+use super::delivery::{ClaimState, Delivery, run_handler};
 use super::{Claim, Queue, SetAsideReason};
-use crate::model::{BoxError, Error, ErrorKind, Multi, Result, Stage, error_chain};
-use crate::recipes::common::{
-    Grant, Wait, acquire_unless_stopped, lost_or_signalled, signal_on_stop,
-};
+use crate::model::{BoxError, ErrorKind, Multi, Result, Stage, ZkPath, error_chain};
+use crate::recipes::common::{Wait, acquire_unless_stopped, signal_on_stop};
 use crate::runtime::background::sleep;
 use crate::runtime::backoff::Backoff;
 
@@ -28,125 +21,26 @@ use crate::runtime::backoff::Backoff;
 const OUTAGE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// In an outage, a worker pauses for this fraction of an item's delay. Otherwise it would rewrite a backlog at full speed.
 const OUTAGE_PAUSE_DIVISOR: u32 = 32;
-/// The delay of an item after its first failed attempt. It doubles with each further one.
-const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// The delays of an item whose attempts are unlimited, and the pauses of a worker that cannot delay an item.
+const SHORT_DELAYS: RetryDelays =
+    RetryDelays { first: Duration::from_secs(1), factor: 2, max: Duration::from_secs(60) };
+/// The delays of an item whose attempts are limited. A few attempts must outlast an outage of the handler's database,
+/// whose errors look like any others.
+const LONG_DELAYS: RetryDelays =
+    RetryDelays { first: Duration::from_secs(10), factor: 6, max: Duration::from_secs(3600) };
 
-/// The item that the handler of [`Queue::run`] works on. It dereferences to the [`Grant`] of its claim.
-///
-/// Clones do not keep the item claimed after the handler has ended.
-#[derive(Clone)]
-pub struct Delivery {
-    /// `None` once the handler has ended.
-    claim: Arc<Mutex<Option<Claim>>>,
-    grant: Arc<Grant>,
-    name: String,
-    data: Bytes,
-    attempt: Option<u32>,
-    stop: watch::Receiver<bool>,
+/// Delays that grow with each failed attempt of an item.
+struct RetryDelays {
+    first: Duration,
+    factor: u32,
+    max: Duration,
 }
 
-impl Delivery {
-    fn new(claim: Claim, stop: watch::Receiver<bool>) -> Self {
-        Delivery {
-            grant: claim.guard.grant.clone(),
-            name: claim.name().into(),
-            data: claim.data().clone(),
-            attempt: claim.attempt(),
-            claim: Arc::new(Mutex::new(Some(claim))),
-            stop,
-        }
-    }
-
-    /// The name with which the item was stored. It stays the same across attempts.
-    pub fn name(&self) -> &str {
-        &self.name
-    }
-
-    /// The item's data.
-    pub fn data(&self) -> &Bytes {
-        &self.data
-    }
-
-    /// The number of this attempt, from 1. `None` unless the layout is native.
-    pub fn attempt(&self) -> Option<u32> {
-        self.attempt
-    }
-
-    /// Removes the item and applies `ops` in one transaction, so that `ops` are applied at most once for this item.
-    ///
-    /// Afterwards the item stays removed, whatever the handler returns.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
-    /// use zkcells::recipes::Queue;
-    /// use zkcells::{ConnExt, MemoryConn, Mode, Multi};
-    /// let conn = MemoryConn::new();
-    /// let queue = Queue::new(conn.clone(), "/app/jobs");
-    /// queue.put("a.png").await?;
-    /// let (_, done) = conn.exists_watch("/app/a.png").await?;
-    /// let run = queue.run(async { drop(done.await) }, async |job| {
-    ///     let result = format!("/app/{}", str::from_utf8(job.data())?);
-    ///     Ok(job.ack_with(Multi::new().create(result, "resized", Mode::Persistent)).await?)
-    /// });
-    /// run.await?;
-    /// assert!(queue.list().await?.is_empty());
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// The errors of [`Claim::ack_with`], and `Revoked` after the handler has ended.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, the transaction is applied or not.
-    pub async fn ack_with(&self, ops: impl Into<Multi>) -> Result<()> {
-        match &mut *self.claim.lock().await {
-            Some(claim) => claim.ack_with(ops).await,
-            None => Err(Error::new("ack", self.path(), ErrorKind::Revoked)
-                .with_detail("its handler has ended")),
-        }
-    }
-
-    /// Waits until the run is asked to stop, or the claim has ended.
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropping the future has no effect.
-    pub async fn stopped(&self) {
-        unconstrained(lost_or_signalled(&self.grant, self.stop.clone())).await;
-    }
-
-    /// Waits until the claim is lost. An acknowledgement also ends the claim, but is no loss.
-    async fn lost_without_ack(&self) {
-        self.grant.lost().await;
-        // The lock waits for an acknowledgement in flight.
-        let is_done = self.claim.lock().await.as_ref().is_some_and(is_acknowledged);
-        if is_done {
-            pending().await
-        }
-    }
-}
-
-fn is_acknowledged(claim: &Claim) -> bool {
-    matches!(claim.guard.removal, Removal::Done)
-}
-
-impl Deref for Delivery {
-    type Target = Grant;
-
-    fn deref(&self) -> &Grant {
-        &self.grant
-    }
-}
-
-impl fmt::Debug for Delivery {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Delivery")
-            .field("name", &self.name)
-            .field("attempt", &self.attempt)
-            .finish_non_exhaustive()
+impl RetryDelays {
+    /// Returns the delay after `attempt`, which is `None` in layouts that do not count attempts.
+    fn after(&self, attempt: Option<u32>) -> Duration {
+        let earlier_attempts = attempt.unwrap_or(1).saturating_sub(1);
+        self.first.saturating_mul(self.factor.saturating_pow(earlier_attempts)).min(self.max)
     }
 }
 
@@ -174,12 +68,19 @@ impl Queue {
     /// | if the handler | the item |
     /// |---|---|
     /// | returns `Ok` | is removed |
-    /// | fails with an error of this crate that is not the item's fault: an outage of any cell, a timeout, a lost guard, rejected credentials or an unknown cell | is postponed by up to 30 s, and uses no attempt |
-    /// | fails with any other error | uses an attempt. It is retried after 1 s, then 2 s, and so on up to a minute, or is set aside after its [last attempt](Self::with_max_attempts) |
-    /// | is still running when the claim is lost | is delivered again, and uses an attempt. **The handler is dropped** at its next await, except that a running `ack_with` first finds out its outcome |
+    /// | fails with an error of this crate that is not the item's fault: an outage of another cell, a timeout, a lost guard, rejected credentials or an unknown cell | is postponed by up to 30 s, and uses no attempt |
+    /// | fails with any other error, or panics | uses an attempt, and is retried after a delay. After its [last attempt](Self::with_max_attempts), it is set aside |
+    /// | fails or panics after `stop` has completed | is ready again at once, and uses no attempt |
+    /// | has called [`ack_with`](Delivery::ack_with), [`postpone`](Delivery::postpone), [`retry_after`](Delivery::retry_after) or [`set_aside`](Delivery::set_aside) | stays as that call has left it, whatever the handler returns |
+    /// | is still running when the claim is lost | is delivered again, and uses an attempt. **The handler is dropped** at its next await, except that a running call of its [`Delivery`] first finds out its outcome |
     ///
-    /// If the queue's own cell is down, the item cannot be postponed. That outage then costs each item in progress one
-    /// attempt, as a crash does, so allow several attempts.
+    /// If attempts are limited, the delays are 10 s, 1 min, 6 min, 36 min, and then an hour. So five attempts outlast an
+    /// outage of 43 minutes of your own database. Without a limit, the delays are 1 s, 2 s, and so on up to a minute.
+    /// [Retries take turns with new items](Claim::retry_after), so jobs that keep failing do not starve the others.
+    ///
+    /// If the queue's own cell is down, the item can be neither removed nor postponed. So an outage that outlasts one
+    /// request, 10 s by default, can cost each item in progress an attempt, even if the session survives and the handler
+    /// has succeeded. Allow several attempts.
     ///
     /// Each failure is logged. An error of this crate is also recognized inside your own error, as its `source` or as a
     /// part of its `Display`, but not after you have turned it into a `String`. Because a timeout uses no attempt, **a
@@ -187,18 +88,44 @@ impl Queue {
     /// for them.
     ///
     /// When `stop` completes, the handler is notified through [`Delivery::stopped`], and the run waits for it to
-    /// return. The handler may finish its item, or cancel its waits with `.until(job.stopped())` and return their
-    /// `Cancelled`, which uses no attempt. If the queue's cell is down, the run then waits for the outcome of the
+    /// return. The handler may finish its item, or give up and return any error, for example the `Cancelled` of a wait
+    /// with `.until(job.stopped())`. If the queue's cell is down, the run then waits for the outcome of the
     /// [acknowledgement](Claim::ack), which takes over a minute by default. To stop sooner, drop the future.
     ///
     /// For several items at a time, call `run` in several tasks, on clones of the queue. The layouts of other libraries
-    /// have no delays, so a failed item is released at once, and this worker pauses instead.
+    /// have no delays, so a failed item is released at once, and this worker pauses instead, for a second, or for up to
+    /// 30 s in an outage.
+    ///
+    /// # Mutable state
+    ///
+    /// The handler's future cannot borrow a captured variable mutably, so keep such state in Tokio's mutex. You can hold
+    /// that mutex across an await, and a panic does not poison it.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use tokio::sync::{Mutex, Notify};
+    /// let queue = zkcells::recipes::Queue::new(zkcells::MemoryConn::new(), "/app/jobs");
+    /// queue.put_all(["a.png", "b.png"]).await?;
+    /// let resized = Mutex::new(Vec::new());
+    /// let shutdown = Notify::new();
+    /// let run = queue.run(shutdown.notified(), async |job| {
+    ///     let mut resized = resized.lock().await;
+    ///     resized.push(job.data().clone());
+    ///     if resized.len() == 2 {
+    ///         shutdown.notify_one();
+    ///     }
+    ///     Ok(())
+    /// });
+    /// run.await?;
+    /// assert_eq!(resized.into_inner(), ["a.png", "b.png"]);
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     ///
     /// The permanent errors of [`take`](Self::take) and [`Claim::ack`], such as `NoAuth`. Once the run has taken an
     /// item, it keeps trying if its credentials are rejected, or if a reload has removed its cell. Errors of the
-    /// handler never end the run.
+    /// handler never end the run. Nor do its panics, unless your program is built with `panic = "abort"`.
     ///
     /// # Cancel safety
     ///
@@ -218,7 +145,8 @@ impl Queue {
         self.run_with(stop, take, |(), delivery| handler(delivery)).await
     }
 
-    /// Like [`run`](Self::run), but decodes each item as [`take_json`](Self::take_json) does.
+    /// Like [`run`](Self::run), but decodes each item as [`take_json`](Self::take_json) does. So it leaves an item that is
+    /// not a valid `T` to other workers.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
@@ -264,20 +192,30 @@ impl Queue {
             let taken = acquire_unless_stopped(&self.conn, stage, stop.as_mut(), take);
             let Some((value, claim)) = unconstrained(taken).await? else { break };
             stage = Stage::Established;
+            let item = claim.ticket.item.clone();
+            let attempt = claim.attempt();
             let (stop_sender, signal) = watch::channel(false);
-            let delivery = Delivery::new(claim, signal);
-            let working = handle(delivery.clone(), |delivery| handler(value, delivery));
-            let Some((claim, result)) = signal_on_stop(stop.as_mut(), &stop_sender, working).await
+            let working = run_handler(claim, signal, |delivery| handler(value, delivery));
+            let Some((state, result)) = signal_on_stop(stop.as_mut(), &stop_sender, working).await
             else {
+                warn!(target: "zkcells::recipes", path = item.as_str(), "the claim of a queue item is lost");
                 continue;
             };
-            let pause = match result {
-                Ok(()) => {
+            let pause = match (state, result) {
+                (ClaimState::Kept(claim), Ok(())) => {
                     outages.reset();
-                    acknowledge(claim).await?;
-                    continue;
+                    acknowledge(*claim).await?;
+                    None
                 }
-                Err(err) => self.give_back(claim, err, stop.is_terminated(), &mut outages).await,
+                (ClaimState::Kept(claim), Err(err)) => {
+                    self.give_back(*claim, err, stop.is_terminated(), &mut outages).await
+                }
+                (state, result) => {
+                    if let Err(err) = result {
+                        log_failure(&item, &error_chain(&*err).0, "its handler has given it back");
+                    }
+                    matches!(state, ClaimState::Released).then(|| SHORT_DELAYS.after(attempt))
+                }
             };
             if let Some(pause) = pause.filter(|_| !stop.is_terminated()) {
                 unconstrained(select(&mut stop, pin!(sleep(pause)))).await;
@@ -299,22 +237,23 @@ impl Queue {
             causes.iter().any(|(_, cause)| cause.rules().is_outlasted(Stage::Established));
         let is_cancelled =
             is_stopped && causes.iter().any(|(kind, _)| *kind == ErrorKind::Cancelled);
-        let doublings = claim.attempt().unwrap_or(1).saturating_sub(1);
-        let delay = match (is_cancelled, is_outage) {
-            (true, _) => Duration::ZERO,
-            (_, true) => outages.next_delay(),
-            _ => FIRST_RETRY_DELAY
-                .saturating_mul(2_u32.saturating_pow(doublings))
-                .min(MAX_RETRY_DELAY),
+        let (delay, pause_if_not_moved) = if is_stopped {
+            (Duration::ZERO, Duration::ZERO)
+        } else if is_outage {
+            let delay = outages.next_delay();
+            (delay, delay)
+        } else {
+            let delays = if self.max_attempts.is_some() { LONG_DELAYS } else { SHORT_DELAYS };
+            (delays.after(claim.attempt()), SHORT_DELAYS.after(claim.attempt()))
         };
         let path = claim.ticket.item.clone();
-        let outcome = if is_acknowledged(&claim) {
+        let outcome = if claim.is_acknowledged() {
             Ok("it is acknowledged already".to_owned())
         } else if claim.attempt().is_none() {
             claim.release().await;
             Err("it is released".to_owned())
         } else {
-            let moved = if is_cancelled || is_outage {
+            let moved = if is_stopped || is_outage {
                 claim
                     .postpone(delay)
                     .await
@@ -331,39 +270,29 @@ impl Queue {
         };
         let (Ok(warning) | Err(warning)) = &outcome;
         if !is_cancelled {
-            warn!(target: "zkcells::recipes", path = path.as_str(), error, warning, "a queue item has failed");
+            log_failure(&path, &error, warning);
         }
         if outcome.is_err() {
-            Some(delay)
+            Some(pause_if_not_moved)
         } else {
             is_outage.then_some(delay / OUTAGE_PAUSE_DIVISOR)
         }
     }
 }
 
-/// Runs `handler`, and returns the claim with its result. If the claim is lost first, it returns `None`.
-async fn handle<F: Future>(
-    delivery: Delivery,
-    handler: impl FnOnce(Delivery) -> F,
-) -> Option<(Claim, F::Output)> {
-    let own = delivery.clone();
-    // The loss comes first, because a busy handler uses up Tokio's cooperative budget.
-    let lost = Box::pin(unconstrained(delivery.lost_without_ack()));
-    let result = match select(lost, Box::pin(async { handler(own).await })).await {
-        Either::Left(_) => None,
-        Either::Right((result, _)) => Some(result),
-    };
-    let claim = delivery.claim.lock().await.take()?;
-    if result.is_none() {
-        warn!(target: "zkcells::recipes", path = claim.ticket.item.as_str(), "the claim of a queue item is lost");
-    }
-    Some((claim, result?))
+fn log_failure(item: &ZkPath, error: &str, warning: &str) {
+    warn!(target: "zkcells::recipes", path = item.as_str(), error, warning, "a queue item has failed");
 }
 
 /// Removes the item of `claim`, unless its handler has done that. After an outage, it is delivered again.
 async fn acknowledge(mut claim: Claim) -> Result<()> {
     match claim.ack_with(Multi::new()).await {
-        Err(_) if is_acknowledged(&claim) => Ok(()),
+        Err(_) if claim.is_acknowledged() => Ok(()),
+        // The error of a lost claim has the path of the claim instead.
+        Err(err) if err.kind() == ErrorKind::Revoked && claim.ticket.item == err.path() => {
+            warn!(target: "zkcells::recipes", path = err.path(), "another client has deleted or changed a queue item");
+            Ok(())
+        }
         Err(err) if err.rules().is_outlasted(Stage::Established) => {
             warn!(target: "zkcells::recipes", path = claim.ticket.item.as_str(), error = %err, "a queue item may be delivered again");
             Ok(())

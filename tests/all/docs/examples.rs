@@ -17,5 +17,5 @@ fn the_jobs_are_done_once_and_the_bad_one_is_set_aside() {
     assert!(output.status.success(), "{output:?}");
     let text = String::from_utf8(output.stdout).unwrap();
     let counts = ["is done", "has failed", "SetAside"].map(|what| text.matches(what).count());
-    assert_eq!(counts, [3, 3, 1], "{text}");
+    assert_eq!(counts, [3, 1, 1], "{text}");
 }

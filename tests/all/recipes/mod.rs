@@ -23,6 +23,7 @@ mod node_kinds;
 mod outlasted_errors;
 mod pauses;
 mod pid_nodes;
+mod queue_stories;
 mod queue_workers;
 mod queues;
 mod records;
