@@ -8,6 +8,7 @@ use crate::conn::{Conn, ConnExt};
 use crate::model::{
     Error, ErrorKind, Read, ReadReply, Result, Stat, ZkPath, if_exists, wall_clock,
 };
+use crate::tree::read::read_batch;
 
 /// An item as [`Queue::list`](super::Queue::list) shows it. Its data is at `path`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,7 +64,7 @@ pub(super) async fn list(conn: &dyn Conn, dirs: &Dirs) -> Result<Vec<QueueItem>>
     let waiting = paths.len();
     paths.extend(names(&dirs.failed).await?.iter().map(|name| dirs.failed.child(name)));
     let claims: HashSet<String> = names(&dirs.claims).await?.into_iter().collect();
-    let stats = conn.read_many(paths.iter().cloned().map(Read::Exists)).await?;
+    let stats = read_batch(conn, paths.iter().cloned().map(Read::Exists).collect()).await?;
     let mut items = Vec::with_capacity(paths.len());
     let now = wall_clock();
     for (index, (path, stat)) in paths.into_iter().zip(stats).enumerate() {

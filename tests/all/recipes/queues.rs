@@ -274,6 +274,10 @@ impl Peers {
 }
 
 mod real_time {
+    use zkcells::ScopedConn;
+    use zkcells_test_server::Server;
+    use zkcells_testkit::proxy::FaultProxy;
+
     use super::*;
 
     #[tokio::test]
@@ -306,5 +310,21 @@ mod real_time {
                 peers.both_count("text", CounterLayout::Text).await;
             }
         }
+    }
+
+    #[tokio::test]
+    async fn listing_a_long_queue_may_take_longer_than_one_timeout() {
+        const TIMEOUT: Duration = Duration::from_secs(3);
+        let server = Server::memory().bind("127.0.0.1:0").await.unwrap();
+        let producer = Queue::new(server.ensemble().connect(), "/q");
+        for _ in 0..6 {
+            producer.put_all(["x"; 1000]).await.unwrap();
+        }
+        let proxy = FaultProxy::start(&server.connect_string()).await.unwrap();
+        let conn = ScopedConn::new(connect(&proxy.addr(), PATIENT).await).with_timeout(TIMEOUT);
+        proxy.throttle(Some(125_000));
+        let start = Instant::now();
+        assert_eq!(Queue::new(conn, "/q").list().await.unwrap().len(), 6000);
+        assert!(start.elapsed() > TIMEOUT, "the link is too fast for this test");
     }
 }
