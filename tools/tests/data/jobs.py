@@ -312,8 +312,8 @@ def signals():
     for job in ["trap 'exit 0' HUP TERM; sh work", "trap 'wait; exit 0' HUP TERM; sh work & wait"]:
         for send, sent in [(os.killpg, signal.SIGTERM), (os.killpg, signal.SIGHUP), (os.kill, signal.SIGHUP)]:
             yield check, job, send, sent, None
-    for code, attempts in [(0, 0), (75, 0), (1, 1)]:
-        yield check, f"trap 'exit {code}' TERM; echo up 0 0.; while :; do sleep 0.02; done", os.kill, signal.SIGTERM, attempts
+    for code in [0, 75, 1]:
+        yield check, f"trap 'exit {code}' TERM; echo up 0 0.; while :; do sleep 0.02; done", os.kill, signal.SIGTERM, 0
     # These jobs signal the worker themselves, just before they end.
     for name in ["HUP", "INT", "TERM"]:
         yield check, f"trap '' {name}; echo up 0 0.; kill -{name} $WORKER", lambda *_: None, name, None

@@ -1,5 +1,6 @@
 //! `zk queue`: adds items to a work queue, lists or requeues them, or runs a command for each.
 
+use std::collections::HashSet;
 use std::ffi::OsString;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -7,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use futures::stream::{self, StreamExt as _};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::time::sleep;
+use zkcells::internal::QueueDirs;
 use zkcells::recipes::{Claim, ItemState, Layout, NewItem, Queue, QueueItem};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
 use zkcells_data::inspect::item::Item;
@@ -39,6 +41,8 @@ const MAX_CONCURRENT_LISTS: usize = 32;
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 /// The exit code with which a command signals that its item is not to blame: `EX_TEMPFAIL` of `sysexits.h`.
 const TEMPORARY_FAILURE: u8 = 75;
+/// The delay of an item whose command could not be run. If the item is to blame, a restarted worker reaches the others.
+const NOT_RUN_DELAY: Duration = Duration::from_secs(60);
 /// The shortest `--retry-after`.
 const MIN_RETRY_PAUSE: Duration = Duration::from_millis(10);
 
@@ -115,7 +119,8 @@ pub(crate) struct PutArgs {
 Columns: state, priority, attempts so far, bytes, time, node. The states are ready,
 delayed, claimed and set-aside. The time is when a delayed item is due, when an item
 was set aside, or else when it was stored. `zk cat` prints the data of a node, and
-`zk who` shows the workers that hold the claims.
+`zk who` shows the workers that hold the claims. For a node that does not have the
+children of a queue, zk lists nothing, and says so on standard error.
 
 The name of a set-aside item ends with -REASON.ID, and --json has the field reason:
   attempts     it has used up its attempts; the workers' logs have the errors
@@ -180,12 +185,17 @@ What happens to the item depends on the command's exit code:
   75         a temporary failure, such as an outage elsewhere: the attempt does not
              count, and the item is delayed by --retry-after while others continue.
              With --kazoo or --curator, it is like any other code
-  126, 127   the command could not be run: the item is released, and zk exits
+  126, 127   the command could not be run, so zk exits. The attempt does not count,
+             and the item is delayed by a minute, so that other items run. With
+             --kazoo or --curator, it is released at once
   any other  it is released after --retry-after, or set aside at --max-attempts
 
 An item that is released keeps its position. So without --max-attempts, an item
 that always fails keeps one worker busy. `zk queue requeue` retries the items
 that are set aside.
+
+With --until-empty, zk runs an item again after the exit code 75 only if it has removed
+or set aside another item since. So it also exits if all items keep failing with 75.
 
 If the claim is lost, zk terminates the command as `zk lock` does, and continues.
 The item is then delivered again, and so is the item of a zk that is killed. So the
@@ -196,9 +206,9 @@ and signals are forwarded.
 
 For a graceful stop, send TERM to zk alone (with systemd, set KillMode=mixed). The
 command then gets TERM, and has --kill-after to exit. After HUP, INT or TERM, zk waits
-for the job, releases the item, and exits. So even a graceful stop repeats the item,
+for the job, gives the item back, and exits. So even a graceful stop repeats the item,
 because the exit code 0 from a trap does not show that the work is done.
-The attempt does not count if the exit code is 0 or 75.
+The attempt does not count, whatever the exit code.
 
 Exit codes:
   0    --until-empty or --count was reached
@@ -216,7 +226,7 @@ pub(crate) struct WorkArgs {
     /// Exit after this many items were removed or set aside
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// Set an item aside after this many attempts by any worker, including attempts that a signal or a crash ended [default: no limit]
+    /// Set an item aside after this many attempts by any worker, including attempts that a crash ended [default: no limit]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max_attempts: Option<u32>,
     /// How long a failed item waits before any worker retries it; at least 10ms. This worker waits, too
@@ -249,13 +259,18 @@ impl QueueCommand {
 }
 
 impl LayoutArgs {
+    fn selected(&self) -> Layout {
+        match self.curator {
+            Some(_) => Layout::Curator,
+            None if self.kazoo => Layout::Kazoo,
+            None => Layout::Native,
+        }
+    }
+
     fn open(&self, conn: Arc<dyn Conn>, path: &ZkPath) -> Result<Queue, Stop> {
-        let queue = Queue::new(conn, path);
+        let queue = Queue::new(conn, path).with_layout(self.selected());
         Ok(match &self.curator {
-            Some(lock_path) => {
-                queue.with_layout(Layout::Curator).with_lock_path(target::literal(lock_path)?)
-            }
-            None if self.kazoo => queue.with_layout(Layout::Kazoo),
+            Some(lock_path) => queue.with_lock_path(target::literal(lock_path)?),
             None => queue,
         })
     }
@@ -421,17 +436,25 @@ impl PutArgs {
 // --- ls
 
 async fn ls(context: &mut Context, args: LsArgs) -> Result<(), Stop> {
+    let layout = args.layout.selected();
     let mut lists = Vec::new();
     for target in target::resolve(context, &PathArgs { force: false, paths: vec![args.path] }).await
     {
         let conn = context.conn.clone();
         let queue = args.layout.open(conn.clone(), &target.path)?;
-        lists.push(async move { (target.missing, list(&*conn, &queue, &target.path).await) });
+        lists.push(async move {
+            let listed = list(&*conn, &queue, &target.path, layout).await;
+            (target, listed)
+        });
     }
     let mut lists = stream::iter(lists).buffered(MAX_CONCURRENT_LISTS);
     let mut items = Vec::new();
-    while let Some((missing, listed)) = lists.next().await {
-        items.extend(context.check(missing, listed).unwrap_or_default());
+    while let Some((target, listed)) = lists.next().await {
+        match context.check(target.missing, listed) {
+            Some(Listing::Items(listed)) => items.extend(listed),
+            Some(Listing::NoQueue) => report_no_queue("queue ls", &target.path),
+            None => {}
+        }
     }
     for item in &items {
         context.out.item(|| json(item))?;
@@ -441,13 +464,38 @@ async fn ls(context: &mut Context, args: LsArgs) -> Result<(), Stop> {
     table_with_header(&mut context.out, &header, &rows)
 }
 
-/// Lists the items of a queue, which must exist.
-async fn list(conn: &dyn Conn, queue: &Queue, path: &ZkPath) -> Result<Vec<QueueItem>, Error> {
+/// What an existing node holds.
+enum Listing {
+    Items(Vec<QueueItem>),
+    /// It lacks the children of a queue. That is no error, because a queue gets them only when it is first used.
+    NoQueue,
+}
+
+/// Lists the items of `queue`, whose node at `path` must exist.
+async fn list(
+    conn: &dyn Conn,
+    queue: &Queue,
+    path: &ZkPath,
+    layout: Layout,
+) -> Result<Listing, Error> {
     let items = queue.list().await?;
-    if items.is_empty() && conn.exists(path).await?.is_none() {
-        return Err(Error::new("", path, ErrorKind::NoNode));
+    if !items.is_empty() {
+        return Ok(Listing::Items(items));
     }
-    Ok(items)
+    let names = conn.children(path).await?.names;
+    let dirs = QueueDirs::new(path, layout, path);
+    let is_queue = match layout {
+        Layout::Curator => names.iter().all(|name| dirs.is_item(path, name)),
+        _ => names.iter().any(|name| name == dirs.items.name()),
+    };
+    Ok(if is_queue { Listing::Items(items) } else { Listing::NoQueue })
+}
+
+fn report_no_queue(subcommand: &str, path: &ZkPath) {
+    let path = display_name(path);
+    print_message(format_args!(
+        "{subcommand} {path}: this node is not a queue, or no client has used it as one yet"
+    ));
 }
 
 /// Returns the name of the item's state, and when a delayed item is due, in milliseconds since 1970.
@@ -496,7 +544,13 @@ fn row(item: &QueueItem) -> Vec<String> {
 async fn requeue(context: &mut Context, args: RequeueArgs) -> Result<(), Stop> {
     let path = target::literal(&args.path)?;
     let queue = args.layout.open(args.new_acl.conn_below(context, &path).await?, &path)?;
-    let mut items = list(&*context.conn, &queue, &path).await?;
+    let mut items = match list(&*context.conn, &queue, &path, args.layout.selected()).await? {
+        Listing::Items(items) => items,
+        Listing::NoQueue => {
+            report_no_queue("queue requeue", &path);
+            Vec::new()
+        }
+    };
     items.retain(|item| item.state == ItemState::SetAside);
     if let Some(unknown) =
         args.items.iter().find(|name| !items.iter().any(|item| is_named(item, name)))
@@ -539,7 +593,19 @@ enum Next {
     Finished,
     /// The item is delivered again.
     Again,
+    /// The command has reported a temporary failure, so the item is delivered again after a delay.
+    Postponed,
     Exit(u8),
+}
+
+/// The items that `--until-empty` does not run again. Otherwise two slow jobs that exit with 75 would take turns
+/// forever, because each is due when the other ends.
+#[derive(Default)]
+struct PostponedItems {
+    /// The names of the items that were postponed since this worker last finished an item.
+    names: HashSet<String>,
+    /// The names among these that were claimed again since the last command ran.
+    passed_over: HashSet<String>,
 }
 
 async fn work(context: &mut Context, args: WorkArgs) -> Result<(), Stop> {
@@ -548,7 +614,7 @@ async fn work(context: &mut Context, args: WorkArgs) -> Result<(), Stop> {
     let queue = args.layout.open(conn, &path)?;
     let queue = args.max_attempts.into_iter().fold(queue, Queue::with_max_attempts);
     // The program is looked up before any claim. Otherwise a worker that lacks it, and is restarted again and again,
-    // would use up the attempts of all items.
+    // would delay all items.
     if let Some(program) = args.run.command.first()
         && let Err(err) = find_program(program)
     {
@@ -559,6 +625,7 @@ async fn work(context: &mut Context, args: WorkArgs) -> Result<(), Stop> {
     context.conn.exists(&path).await?;
     let mut signals = context.claim_signals().await?;
     let mut finished = 0;
+    let mut postponed = PostponedItems::default();
     while args.count.is_none_or(|count| finished < count) {
         let claim = match between_jobs(&mut signals, next_claim(context, &queue, &args)).await {
             Ok(claim) => claim?,
@@ -568,9 +635,23 @@ async fn work(context: &mut Context, args: WorkArgs) -> Result<(), Stop> {
             }
         };
         let Some(claim) = claim else { break };
+        let name = claim.name().to_owned();
+        if postponed.names.contains(&name) {
+            print_if_transient(context, claim.postpone(args.retry_after).await)?;
+            // Retries take turns with other items, so an item comes up twice only after those have had their turn.
+            if !postponed.passed_over.insert(name) {
+                break;
+            }
+            continue;
+        }
+        postponed.passed_over.clear();
         match process(context, &path, &args, claim, &mut signals).await? {
-            Next::Finished => finished += 1,
-            Next::Again => {}
+            Next::Finished => {
+                finished += 1;
+                postponed.names.clear();
+            }
+            Next::Postponed if args.until_empty => _ = postponed.names.insert(name),
+            Next::Again | Next::Postponed => {}
             Next::Exit(code) => {
                 context.exit_with(code);
                 break;
@@ -629,29 +710,21 @@ async fn process(
         Ok(Next::Again)
     } else if signal.is_some() {
         // Even the code 0 proves nothing, because a trap can exit with it halfway through the work.
-        let given_back = "zk was asked to stop, so the item is given back";
-        if matches!(code, 0 | TEMPORARY_FAILURE) && claim.attempt().is_some() {
-            report(given_back);
-            claim.postpone(Duration::ZERO).await.map(|()| Next::Again)
-        } else {
-            let fate = last_attempt
-                .map(|_| "; that was its last attempt, so the next worker sets it aside");
-            report(&format!("{given_back}{}", fate.unwrap_or_default()));
-            claim.release().await;
-            Ok(Next::Again)
-        }
+        report("zk was asked to stop, so the item is given back");
+        give_back_before_exit(context, claim, Duration::ZERO).await;
+        Ok(Next::Again)
     } else if code == 0 {
         claim.ack().await.map(|()| Next::Finished)
     } else if code == NOT_EXECUTABLE || code == NOT_FOUND {
         report("the command could not be run, so this worker stops");
-        claim.release().await;
+        give_back_before_exit(context, claim, NOT_RUN_DELAY).await;
         Ok(Next::Exit(code))
     } else if code == TEMPORARY_FAILURE && claim.attempt().is_some() {
         let postponed = claim.postpone(args.retry_after).await;
         if postponed.is_ok() {
             report(&format!("postponed by {}", humantime::format_duration(args.retry_after)));
         }
-        postponed.map(|()| Next::Again)
+        postponed.map(|()| Next::Postponed)
     } else if let Some(attempts) = last_attempt {
         let set_aside = claim.set_aside().await;
         if set_aside.is_ok() {
@@ -668,12 +741,26 @@ async fn process(
         claim.release().await;
         Ok(Next::Again)
     };
-    let next = match done {
+    let next = print_if_transient(context, done)?.unwrap_or(Next::Again);
+    Ok(signal.map_or(next, |signal| Next::Exit(signals::exit_code(signal))))
+}
+
+/// Gives the item back without using an attempt, if its layout counts them. An error does not change the exit code.
+async fn give_back_before_exit(context: &Context, claim: Claim, delay: Duration) {
+    if claim.attempt().is_none() {
+        claim.release().await;
+    } else if let Err(err) = claim.postpone(delay).await {
+        context.print(err);
+    }
+}
+
+/// Prints a transient error, and returns `None` for it, so that the worker continues.
+fn print_if_transient<T>(context: &Context, result: Result<T, Error>) -> Result<Option<T>, Error> {
+    match result {
         Err(err) if err.is_transient() => {
             context.print(err);
-            Next::Again
+            Ok(None)
         }
-        done => done?,
-    };
-    Ok(signal.map_or(next, |signal| Next::Exit(signals::exit_code(signal))))
+        result => result.map(Some),
+    }
 }
