@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use futures::stream::{self, StreamExt as _};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use zkcells::internal::QueueDirs;
 use zkcells::recipes::{Claim, ItemState, Layout, NewItem, Queue, QueueItem};
 use zkcells::{Conn, ConnExt as _, Error, ErrorKind, ZkPath};
@@ -604,8 +604,8 @@ enum Next {
 struct PostponedItems {
     /// The names of the items that were postponed since this worker last finished an item.
     names: HashSet<String>,
-    /// The names among these that were claimed again since the last command ran.
-    passed_over: HashSet<String>,
+    /// When this worker began to pass over these items, unless a command has run since.
+    passing_since: Option<Instant>,
 }
 
 async fn work(context: &mut Context, args: WorkArgs) -> Result<(), Stop> {
@@ -637,14 +637,14 @@ async fn work(context: &mut Context, args: WorkArgs) -> Result<(), Stop> {
         let Some(claim) = claim else { break };
         let name = claim.name().to_owned();
         if postponed.names.contains(&name) {
-            print_if_transient(context, claim.postpone(args.retry_after).await)?;
-            // Retries take turns with other items, so an item comes up twice only after those have had their turn.
-            if !postponed.passed_over.insert(name) {
-                break;
-            }
+            // The delay grows until all these items are delayed at once. Only then does a take reach the less urgent
+            // retries, or find that no item is ready.
+            let passing = postponed.passing_since.get_or_insert_with(Instant::now).elapsed();
+            let delay = args.retry_after.saturating_add(passing);
+            print_if_transient(context, claim.postpone(delay).await)?;
             continue;
         }
-        postponed.passed_over.clear();
+        postponed.passing_since = None;
         match process(context, &path, &args, claim, &mut signals).await? {
             Next::Finished => {
                 finished += 1;
