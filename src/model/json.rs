@@ -44,6 +44,9 @@ pub(crate) fn parse<T: DeserializeOwned>(data: &[u8]) -> Option<T> {
 /// Parses `data`, or returns a `BadData` error of `op` on `path`. The error never has the data, which may be secret.
 pub(crate) fn decode<T: DeserializeOwned>(op: &'static str, path: &str, data: &[u8]) -> Result<T> {
     let failed = |why: String| Error::new(op, path, ErrorKind::BadData).with_detail(why);
+    if data.is_empty() {
+        return Err(failed("the data is empty, but should be JSON".into()));
+    }
     let text = zkcells_text::decode(data).or(Err("the data is not valid JSON: it is not text"));
     serde_json::from_str(&text.map_err(|why| failed(why.into()))?)
         .map_err(|err| failed(describe::<T>(&err)))

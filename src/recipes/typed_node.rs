@@ -775,7 +775,7 @@ mod tests {
             ("{}", ": missing field `port`"),
             (r#"{"port": 1, "port": 7654321}"#, ": duplicate field `port`"),
             ("hunter2", "not valid JSON at line 1 column 1"),
-            ("", "not valid JSON at line 1 column 0"),
+            ("", "the data is empty, but should be JSON"),
         ] {
             let err = node.decode("get", data.as_bytes()).unwrap_err();
             assert!(err.to_string().ends_with(end), "{err}");
