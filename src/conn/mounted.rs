@@ -26,7 +26,7 @@ use crate::model::{Error, Hosts, IntoPath, Rebase, Reply, Request, Result, ZkPat
 /// Paths inside node data, and in the explanation of an error, are not changed. No path can reach a node outside the
 /// subtree. [`close`](Conn::close) closes the inner connection, also for its other users.
 ///
-/// Recipes create their missing ancestors, but never the mounted node. That is useful for a lock, queue or PID node
+/// Recipes create their missing ancestors, but never the mounted node. That is useful for a queue or a PID node
 /// that belongs to a record, such as a tablet. If you mount the record's node, the recipe cannot create a record whose
 /// path was mistyped, or bring back a deleted one.
 ///

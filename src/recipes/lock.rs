@@ -101,6 +101,29 @@ impl Lock {
         self
     }
 
+    /// Requires that the parent of the lock's path exists, instead of creating it.
+    ///
+    /// Use it for a lock below the record that it protects, such as a shard. The lock then cannot create a record whose
+    /// path was mistyped, or restore a deleted one: [`acquire`](Self::acquire) fails with `NoNode` instead. The lock
+    /// still creates its own path, and sends no additional request.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::recipes::Lock;
+    /// use zkcells::{ErrorKind, MemoryConn, tree};
+    /// let conn = MemoryConn::new();
+    /// let lock = Lock::new(conn.clone(), "/shards/0/lock").with_required_parent();
+    /// assert_eq!(lock.acquire().await.unwrap_err().kind(), ErrorKind::NoNode);
+    /// tree::ensure_path(&conn, "/shards/0").await?;
+    /// assert!(lock.acquire().await?.is_valid());
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn with_required_parent(mut self) -> Self {
+        self.queue.requires_parent = true;
+        self
+    }
+
     /// Stores `info` in this client's nodes, such as the reason for the hold. It is a field of their
     /// [`Owner`](super::Owner), and `zk who` shows it.
     ///
@@ -132,7 +155,8 @@ impl Lock {
     /// - `BadArguments` if an older contender needs a [layout](Self::with_layout), or if the path belongs to another
     ///   recipe: an `Election` in use, a `ShardLock`, a held `QueueLock`, or a [`Semaphore`](super::Semaphore) in any
     ///   layout, which includes Curator's `InterProcessSemaphoreMutex`.
-    /// - `NoNode` with `Layout::VitessTopo`, if the parent of `locks` is missing.
+    /// - `NoNode` if a [required parent](Self::with_required_parent) is missing. With `Layout::VitessTopo`, the parent
+    ///   of `locks` is always required.
     ///
     /// # Cancel safety
     ///

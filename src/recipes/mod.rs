@@ -85,7 +85,8 @@
 //! # Directories
 //!
 //! Locks, elections and double barriers create their directory if it is missing. It is a persistent node, so data that
-//! you store in it stays.
+//! you store in it stays. They also create its missing ancestors, unless you call [`Lock::with_required_parent`] or
+//! [`Election::with_required_parent`].
 //!
 //! When the recipe, its clones and their guards are all dropped, the connection that created the directory removes it
 //! in the background, provided that it is still the same node and nobody has set its data or ACL. If the directory has

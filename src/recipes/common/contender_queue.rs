@@ -67,6 +67,8 @@ pub(crate) struct ContenderQueue {
     pub(crate) leader: Option<ZkPath>,
     pub(crate) role: LockRole,
     pub(crate) acl: Vec<Acl>,
+    /// Whether the parent of the recipe's path must exist, instead of being created.
+    pub(crate) requires_parent: bool,
     /// What the user says about this client; see [`node_data`](Self::node_data).
     pub(crate) info: Option<String>,
     /// The session of the previous attempt, cached to save a request.
@@ -84,6 +86,7 @@ impl ContenderQueue {
             leader: None,
             role,
             acl: Vec::new(),
+            requires_parent: false,
             info: None,
             session: Arc::default(),
         }
@@ -288,7 +291,6 @@ impl ContenderQueue {
 
     /// Creates the directory. It is removed after its last use, unless it has to stay.
     async fn create_dir(&self, conn: &ScopedConn, session: &Session, dir: &ZkPath) -> Result<()> {
-        let acl = &self.acl;
         let stays = match self.names.layout {
             // Their clients do not create a deleted directory again.
             Layout::Kazoo => true,
@@ -298,17 +300,31 @@ impl ContenderQueue {
             _ => false,
         };
         if stays {
-            directory::make(conn, dir, "", acl, Mode::Persistent).await
+            self.make_dir(conn, dir).await
         } else if self.is_topo_lock(dir) {
-            directory::make_topo_locks(conn, dir, acl).await
+            directory::make_topo_locks(conn, dir, &self.acl).await
         } else {
             let kind = match self.names.layout {
                 Layout::Native => DirectoryKind::DefaultLock,
                 layout if layout.has_id() => DirectoryKind::ForeignLock,
                 _ => DirectoryKind::LockWithoutIds(session.clone()),
             };
-            directory::make_temporary(conn, dir, acl, kind).await
+            self.make_dir(&directory::with_temporary(conn, dir, kind), dir).await
         }
+    }
+
+    /// Creates `dir`, and those of its missing ancestors that the recipe may create.
+    async fn make_dir(&self, conn: &dyn Conn, dir: &ZkPath) -> Result<()> {
+        const ADVICE: &str = "it was deleted, or the path is wrong";
+        if !self.requires_parent {
+            return directory::make(conn, dir, "", &self.acl, Mode::Persistent).await;
+        }
+        let make =
+            |path| directory::make_in_parent(conn, path, &self.acl, Mode::Persistent, ADVICE);
+        let Some(election) = &self.rival_dir else { return make(dir).await };
+        make(election).await?;
+        // If the election's own node is missing again, the next attempt creates it.
+        if_exists(make(dir).await).map(drop)
     }
 
     /// Whether `dir` is the lock of a keyspace or a shard of Vitess.

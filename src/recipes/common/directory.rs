@@ -60,30 +60,48 @@ pub(crate) async fn make_temporary(
     acl: &[Acl],
     kind: DirectoryKind,
 ) -> Result<()> {
+    make(&with_temporary(conn, dir, kind), dir, "", acl, Mode::Persistent).await
+}
+
+/// Wraps `conn`, so that `dir` is removed after its last use if the wrapper creates it.
+pub(super) fn with_temporary(conn: &ScopedConn, dir: &ZkPath, kind: DirectoryKind) -> CallbackConn {
     let temporary = Arc::new(TemporaryDirectory { used_by: conn.directory_use(), kind });
     let inner = conn.clone();
     let own = Some(dir.clone()).filter(|dir| !Position::of(dir).is_shared());
-    let marking = CallbackConn(Arc::new(move |mut request: Request| {
+    CallbackConn(Arc::new(move |mut request: Request| {
         if matches!(request.op, Op::Create { .. }) && own.as_ref() == Some(&request.path) {
             request.ownership.directory = DirectoryIntent::Create(temporary.clone());
         }
         inner.call(request)
-    }));
-    make(&marking, dir, "", acl, Mode::Persistent).await
+    }))
+}
+
+/// Like [`make`], for an empty directory whose parent must exist. Otherwise it fails with `NoNode` and the `advice`.
+pub(super) async fn make_in_parent(
+    conn: &dyn Conn,
+    dir: &ZkPath,
+    acl: &[Acl],
+    mode: Mode,
+    advice: &str,
+) -> Result<()> {
+    if check_root(conn, dir).await? {
+        return Ok(());
+    }
+    let options = parent_options(dir, &CreateOptions::default().with_acl(acl.to_vec()))?;
+    let created = create(options, mode, |options| conn.create(dir, "", options).start());
+    created.await.map_err(|err| match dir.parent() {
+        Some(parent) if err.kind() == ErrorKind::NoNode => {
+            err.with_detail(format!("its parent {parent} does not exist; {advice}"))
+        }
+        _ => err,
+    })
 }
 
 /// Creates `dir`, the child `locks` of a keyspace or a shard of Vitess, but not that parent.
 ///
 /// It is a container, because Vitess's `TryLock` fails while it exists, also after a crash.
 pub(super) async fn make_topo_locks(conn: &dyn Conn, dir: &ZkPath, acl: &[Acl]) -> Result<()> {
-    let options = parent_options(dir, &CreateOptions::default().with_acl(acl.to_vec()))?;
-    let created = create(options, Mode::Container, |options| conn.create(dir, "", options).start());
-    created.await.map_err(|err| match dir.parent() {
-        Some(parent) if err.kind() == ErrorKind::NoNode => err.with_detail(format!(
-            "its parent {parent} does not exist; check the keyspace and the shard"
-        )),
-        _ => err,
-    })
+    make_in_parent(conn, dir, acl, Mode::Container, "check the keyspace and the shard").await
 }
 
 /// Deletes the directory of [`make_topo_locks`] when dropped, if it is empty and its data was never set.

@@ -151,7 +151,8 @@ impl Grant {
         self.multi_if_held(self.conn.clone(), ops, None)
     }
 
-    fn multi_if_held(
+    /// Sends the fenced transaction through `conn`, which must be bound to the session of the grant.
+    pub(crate) fn multi_if_held(
         &self,
         conn: ScopedConn,
         ops: Multi,

@@ -237,6 +237,31 @@ impl Election {
         self
     }
 
+    /// Requires that the parent of the election's path exists, instead of creating it.
+    ///
+    /// Use it for an election below the record that its leader manages, such as a keyspace. A candidate then cannot
+    /// create a record whose path was mistyped, or restore a deleted one: [`campaign`](Self::campaign) fails with
+    /// `NoNode` instead. When the parent is deleted, [`run`](Self::run) ends with that error, on the leader and on each
+    /// standby. The election still creates its own path.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::recipes::Election;
+    /// use zkcells::{ErrorKind, MemoryConn, tree};
+    /// let conn = MemoryConn::new();
+    /// tree::ensure_path(&conn, "/keyspaces/commerce").await?;
+    /// let election = Election::new(conn.clone(), "/keyspaces/commerce/election").with_required_parent();
+    /// election.campaign().await?.release().await;
+    /// tree::remove_all(&conn, "/keyspaces/commerce").await?;
+    /// assert_eq!(election.campaign().await.unwrap_err().kind(), ErrorKind::NoNode);
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn with_required_parent(mut self) -> Self {
+        self.queue.requires_parent = true;
+        self
+    }
+
     /// Waits until this candidate leads. Use [`Wait`] to set a timeout. Releasing the guard resigns.
     ///
     /// # Errors

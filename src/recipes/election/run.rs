@@ -115,6 +115,7 @@ impl Election {
     /// - The permanent errors of [`campaign`](Self::campaign), such as `NoAuth`. After a transient error, the run
     ///   campaigns again. Once it has led, it also keeps trying if its credentials are rejected, or if a reload has
     ///   removed its cell.
+    /// - `NoNode` if a [required parent](Self::with_required_parent) is missing, or is deleted during the run.
     /// - `BadArguments` if it campaigns again behind a candidate of another library or layout, even a standby.
     ///
     /// # Cancel safety

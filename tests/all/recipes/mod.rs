@@ -26,6 +26,7 @@ mod pid_nodes;
 mod queue_workers;
 mod queues;
 mod records;
+mod required_parents;
 mod retries;
 mod round_trips;
 mod runs;
