@@ -94,6 +94,6 @@ pub mod tree {
         ScanFilter, concat_scans, read_entries, read_sized, scan_all, scan_filtered,
     };
 
-    // Heuristics that recognize cells and the nodes of servers. Mirrors, diffs and backups must agree on them.
+    // Where the cells are, and which nodes belong to servers. Mirrors, diffs and backups must agree on them.
     pub use crate::tree::topology::{CellList, Reserved, looks_virtual};
 }

@@ -18,7 +18,7 @@
 //! | | trace | `request`, with its `path` on the server, `result` and `took_ms` |
 //! | `zkcells::cells` | warn | `configuration`, with a `warning` about it |
 //! | `zkcells::conn::meta` | info, warn | `configuration reloaded`; `reload failed`, once for each reason |
-//! | `zkcells::conn::cached` | warn | `a preload does not fit`, with its `path` and `max_bytes` |
+//! | `zkcells::conn::cached` | warn | `a preload does not fit`, with its `path` and `max_bytes`; `preloaded nodes were evicted`, once for each cache |
 //! | `zkcells::mirror` | warn | a change to the [state](mirror::State) `Waiting` or `Stopped`, with the reason; `node skipped` and `node keeps its old ACL`, with the `path` and the `reason`; `reverted the writes of another client` and `revoked access to` or `removed nodes that have lost readers`, with some `paths`; `the mirror has no credentials` and `ephemeral nodes are left out`, once |
 //! | | info | every other change of state |
 //! | `zkcells::recipes` | warn | `lock names differ`, with the lock's `path` and a `warning`: see [`recipes::Lock::with_layout`]; `PID node lost` and `PID node given up`, with the `reason`; `member data overwritten`; `last good value or default kept`, with the `reason`; `a queue item has failed`, with its `path`, the `error` and a `warning` that says what becomes of it; `a queue item is not delivered`; `the claim of a queue item is lost`; `a queue item may be delivered again` |

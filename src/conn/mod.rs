@@ -245,6 +245,8 @@ pub trait Conn: Debug + Display + Send + Sync + 'static {
     /// - Dropping the [`Pending`] cancels the request, unless it was already sent. If the request
     ///   [deletes abandoned nodes](Request::delete_if_abandoned) and its reply is not claimed, its ephemeral nodes are
     ///   deleted, even after an error.
+    /// - If it shows several cells, it says so in its reply to [`Op::Namespace`](plumbing::Op::Namespace). A connection
+    ///   without cells may fail that request with `Unsupported`.
     /// - A watch fires once: at a change, or when the session of its read ends. It survives a reconnect, and dropping it
     ///   removes it.
     fn call(&self, request: Request) -> Pending<Reply>;

@@ -31,8 +31,11 @@ use crate::model::{Error, Hosts, IntoPath, Rebase, Reply, Request, Result, ZkPat
 /// path was mistyped, or bring back a deleted one.
 ///
 /// The mounted node must exist, or calls fail with [`NoCellRoot`](crate::ErrorKind::NoCellRoot). Create it with
-/// [`ensure_path`](crate::tree::ensure_path) on the inner connection. Below a mount of `/zk`
-/// itself, [views](crate::view) cannot follow a wildcard for the cell, and a search ends at the first cell that is down.
+/// [`ensure_path`](crate::tree::ensure_path) on the inner connection.
+///
+/// Views and caches find the cells below a mount of `/zk` itself, but searches, scans and bulk writes treat that mount as
+/// one ensemble. So a search ends at the first cell that is down, and a bulk write to two cells fails with `CrossCell`.
+/// [`failed_cells`](crate::Partial::failed_cells) names no cell there, so check [`failed`](crate::Partial::failed).
 #[derive(Clone, Debug)]
 #[doc(alias = "chroot")]
 #[doc(alias = "usingNamespace")]

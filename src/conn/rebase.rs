@@ -38,6 +38,10 @@ pub(crate) fn rebase_reply(reply: Reply, caller_path: &ZkPath, back: &Rebase) ->
         Reply::Lease(lease) => Reply::Lease(lease.at(caller_path.clone())),
         Reply::Created(path, stat) => Reply::Created(map_back(path), stat),
         Reply::Paths(paths) => Reply::Paths(paths.into_iter().map(map_back).collect()),
+        Reply::Namespace { cell_list: Some(list), local_cell } => match back.apply(&list) {
+            Some(list) => Reply::Namespace { cell_list: Some(list), local_cell },
+            None => Reply::NO_CELLS,
+        },
         Reply::Many(found) => Reply::Many(
             found.into_iter().map(|one| one.map_err(|err| rebase_error(err, back))).collect(),
         ),

@@ -87,8 +87,10 @@ impl Root {
         if let Some(options) = self.options_if_created(&request) {
             return self.create(request, &options, |request| send(conn, request));
         }
-        let needs_root =
-            !matches!(request.op, Op::Session | Op::WhoAmI | Op::Sync | Op::Ephemerals);
+        let needs_root = !matches!(
+            request.op,
+            Op::Session | Op::Namespace | Op::WhoAmI | Op::Sync | Op::Ephemerals
+        );
         if !needs_root {
             return send(conn, request);
         }

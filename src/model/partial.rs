@@ -39,7 +39,8 @@ impl<T> Partial<T> {
 
     /// Returns the names of the cells that have failed as a whole, sorted.
     ///
-    /// A cell is not listed just because some of its nodes are unreadable or do not decode.
+    /// Searches, views and groups list the same cells: those that are down, unknown or misconfigured, or have lost their
+    /// root. A cell is not listed just because some of its nodes are unreadable or do not decode.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)] async fn main() -> zkcells::Result<()> {
@@ -55,12 +56,7 @@ impl<T> Partial<T> {
     /// # Ok(()) }
     /// ```
     pub fn failed_cells(&self) -> Vec<&str> {
-        let is_whole = |it: &&Failed| {
-            it.error.is_unavailable()
-                || (Position::of(&it.prefix).is_cell_root()
-                    && it.error.kind() != ErrorKind::BadData)
-        };
-        let whole = self.failed.iter().filter(is_whole);
+        let whole = self.failed.iter().filter(|it| it.affects_whole_cell());
         let mut cells: Vec<_> = whole.filter_map(|it| Position::of(&it.prefix).cell()).collect();
         cells.sort_unstable();
         cells.dedup();
@@ -97,9 +93,25 @@ impl<T> Default for Partial<T> {
 pub struct Failed {
     /// The root of this part: `/zk/nyc` for a cell, or the path of a node that denied access or does not decode.
     ///
+    /// For a cell, a view has the root of the subtree that it follows there: `/zk/nyc/app` for `/zk/*/app/*`.
+    ///
     /// If a wildcard search loses its connection outside the cells, this is the part of the pattern before its first
     /// wildcard: `/app` for `/app/*/config`.
     pub prefix: ZkPath,
     /// The reason.
     pub error: Error,
+}
+
+impl Failed {
+    /// Whether nothing can be read in the cell of this part. Only a few errors concern just one node.
+    fn affects_whole_cell(&self) -> bool {
+        match self.error.kind() {
+            ErrorKind::BadData => false,
+            // A group reports a node of another layout as `BadArguments`.
+            ErrorKind::NoAuth | ErrorKind::BadPath | ErrorKind::BadArguments => {
+                Position::of(&self.prefix).is_cell_root()
+            }
+            _ => true,
+        }
+    }
 }

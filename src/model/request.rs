@@ -18,7 +18,7 @@ use super::lease::Lease;
 use super::moment::{DEFAULT_TIMEOUT, IntoDeadline, Moment};
 use super::node::{Acl, Children, CreateOptions, Node, Stat, Version};
 use super::origin::{Origin, is_own_task};
-use super::path::{IntoPath, Rebase, ZkPath};
+use super::path::{CellName, IntoPath, Rebase, ZkPath};
 use super::provenance::BindingPin;
 use super::request_parts::{Batching, Bulk, NodeSize, Ordering, Ownership, Route, Scheduling};
 use super::session::Session;
@@ -147,6 +147,29 @@ pub enum Op {
     Sync,
     /// Returns the session that serves the path.
     Session,
+    /// Returns where the cells are, if their list is at or below the path. No request reaches a server.
+    ///
+    /// Views and caches send it for `/`, because they need one recursive watch in each cell.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::conn::plumbing::{Op, Reply, Request};
+    /// use zkcells::{Cells, Conn, MetaConn, ZkPath};
+    /// let conn = MetaConn::new(Cells::builder().cell("nyc", "memory:").local_cell("nyc").build()?);
+    /// let reply = conn.call(Request::new(Op::Namespace, ZkPath::root())).await?;
+    /// assert!(matches!(reply, Reply::Namespace { cell_list: Some(list), .. } if list == "/zk"));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// A `MetaConn` replies at once, unless it is `Closed`. A connection to one address first needs a session, so it has
+    /// the errors of [`Op::Session`]. Callers treat `Unsupported` as a reply without cells.
+    ///
+    /// # Cancel safety
+    ///
+    /// It changes nothing.
+    Namespace,
     /// Takes a lease on the node.
     #[non_exhaustive]
     Lease {
@@ -202,6 +225,7 @@ impl Op {
             Op::Multi(_) => "multi",
             Op::Sync => "sync",
             Op::Session => "session",
+            Op::Namespace => "namespace",
             Op::Lease { .. } => "lease",
         }
     }
@@ -370,6 +394,15 @@ pub enum Reply {
     Multi(Vec<MultiReply>),
     /// Reply to [`Op::Session`].
     Session(Session),
+    /// Reply to [`Op::Namespace`].
+    Namespace {
+        /// The virtual node whose children are the cells, usually `/zk`. It is `None` on a single ensemble, even if
+        /// that has a real node `/zk`.
+        cell_list: Option<ZkPath>,
+        /// The listed cell for which `local` is another name, if the connection knows it. A reload can change it, and
+        /// then fires the watches on the children of `cell_list`.
+        local_cell: Option<CellName>,
+    },
     /// Reply to [`Op::Lease`].
     Lease(Lease),
     /// Wraps the reply to a request that [deletes abandoned nodes](Request::delete_if_abandoned).
@@ -416,6 +449,19 @@ impl fmt::Debug for Unclaimed {
 }
 
 impl Reply {
+    /// The reply to [`Op::Namespace`] of a single ensemble.
+    pub(crate) const NO_CELLS: Reply = Reply::Namespace { cell_list: None, local_cell: None };
+
+    /// Returns the reply to an [`Op::Namespace`] for `path`, on a connection whose cells are below `/zk`.
+    pub(crate) fn with_cells(path: &ZkPath, local_cell: Option<CellName>) -> Reply {
+        let list = ZkPath::root().child("zk");
+        // A user's wrapper that shows only one cell cannot map a reply that it does not know.
+        if !list.is_in(path) {
+            return Reply::NO_CELLS;
+        }
+        Reply::Namespace { cell_list: Some(list), local_cell }
+    }
+
     /// Unwraps an `Unclaimed` reply, so that its nodes are no longer deleted on drop.
     #[must_use]
     pub fn claimed(self) -> Reply {

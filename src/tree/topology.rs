@@ -1,12 +1,15 @@
 //! Finds out where a tree is: which of its paths are cells or whole ensembles, and which nodes these reserve.
 //!
 //! A path does not show that, because a chroot, a cell's `root` or a gateway can put any node at `/` or at
-//! `/zk/<cell>`. Stats do: the nodes that no transaction has created have the `czxid` 0.
+//! `/zk/<cell>`. The connection says where its cells are. The top of an ensemble is recognized by stats: the nodes that
+//! no transaction has created have the `czxid` 0.
 
 use super::scope::Scope;
 use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
-use crate::model::{CellName, Error, ErrorKind, Position, Result, Session, Stat, ZkPath};
+use crate::model::{
+    CellName, Error, ErrorKind, Op, Position, Reply, Request, Result, Session, Stat, ZkPath,
+};
 use crate::runtime::join::try_join_all;
 
 /// Ignores the errors that concern only one node. The reads of the tree report them.
@@ -21,42 +24,38 @@ fn if_visible<T>(read: Result<T>) -> Result<Option<T>> {
 /// Whether `stat` looks like the stat of a virtual node, which a `MetaConn` or a gateway makes up to list cells.
 ///
 /// Such a stat is zero except for `num_children`. Real children also change other fields, except on a new server.
+/// Use it only for saved trees. A connection [says](CellList::find) which of its nodes is the list of cells.
 pub fn looks_virtual(stat: &Stat) -> bool {
     stat.num_children > 0 && *stat == (Stat { num_children: stat.num_children, ..Stat::default() })
 }
 
 /// The virtual node whose children are the cells, on a `MetaConn` or on the read port of a gateway.
-pub struct CellList(Option<ZkPath>);
+#[derive(Clone, Debug, Default)]
+pub struct CellList {
+    /// `None` if the connection has no cells.
+    pub path: Option<ZkPath>,
+    /// The cell for which `local` is another name, if the connection knows it.
+    pub(crate) local: Option<CellName>,
+}
 
 impl CellList {
-    /// Looks for the list at `/zk`, and at `/`, where the chroot `/zk` puts it.
+    /// Asks `conn` where its cells are. That needs no round trip, but a `ZkConn` waits for its session.
     pub async fn find(conn: &dyn Conn) -> Result<Self> {
-        let list = ZkPath::new(Cells::PREFIX)?;
-        let root = ZkPath::root();
-        let (of_list, of_root, of_quota) =
-            tokio::join!(conn.exists(&list), conn.exists(&root), conn.exists("/zookeeper/quota"));
-        let of_list = if_visible(of_list)?.flatten();
-        let of_root = if_visible(of_root)?.flatten();
-        // A snapshot can give a real node any stat, so a stat that looks virtual is not enough. A real root rules out a
-        // list of cells, and so does `/zookeeper/quota`, which a gateway does not have.
-        let has_quotas = if_visible(of_quota)?.flatten().is_some();
-        let has_real_root = of_root.is_some_and(|it| !looks_virtual(&it));
-        if has_quotas || has_real_root {
-            return Ok(CellList(None));
+        match conn.call(Request::new(Op::Namespace, ZkPath::root())).await {
+            Ok(Reply::Namespace { cell_list, local_cell }) => {
+                Ok(CellList { path: cell_list, local: local_cell })
+            }
+            Ok(_) => Err(Error::unexpected_reply("namespace", "/")),
+            Err(err) if err.kind() == ErrorKind::Unsupported => Ok(CellList::default()),
+            Err(err) => Err(err),
         }
-        if of_list.is_some_and(|it| looks_virtual(&it)) {
-            return Ok(CellList(Some(list)));
-        }
-        // The root of a new server looks virtual, too, but it is the top of an ensemble.
-        let is_list = of_root.is_some() && Reserved::at(conn, &root).await?.ensembles.is_empty();
-        Ok(CellList(is_list.then_some(root)))
     }
 
     /// Fails with `NoCellRoot` if `path` is a cell without a root node.
     ///
     /// On an empty ensemble, connections take such a cell for a new one, but its nodes may have been lost.
     pub async fn check_root(&self, conn: &dyn Conn, path: &ZkPath) -> Result<()> {
-        if self.0.is_some() && self.0 == path.parent() && conn.exists(path).await?.is_none() {
+        if self.path.is_some() && self.path == path.parent() && conn.exists(path).await?.is_none() {
             let why =
                 format!("the cell is new, or its nodes were deleted; if it is new, create {path}");
             return Err(Error::new("exists", path, ErrorKind::NoCellRoot).with_detail(why));
@@ -66,7 +65,7 @@ impl CellList {
 
     /// Returns the paths of the cells.
     pub async fn cells(&self, conn: &dyn Conn) -> Result<Vec<ZkPath>> {
-        let Some(list) = &self.0 else { return Ok(Vec::new()) };
+        let Some(list) = &self.path else { return Ok(Vec::new()) };
         Ok(conn.children(list).await?.names.iter().map(|name| list.child(name)).collect())
     }
 
@@ -74,7 +73,7 @@ impl CellList {
     ///
     /// The `session` of `path` is not enough, because a gateway has one session for all cells.
     pub fn history_of(&self, path: &ZkPath, session: &Session) -> (i64, String, String) {
-        let list = self.0.as_ref().filter(|list| path.is_in(list));
+        let list = self.path.as_ref().filter(|list| path.is_in(list));
         let name = list.and_then(|list| path.components().nth(list.components().count()));
         let name =
             name.filter(|name| *name != CellName::local().as_str()).unwrap_or(session.cell());
@@ -85,7 +84,7 @@ impl CellList {
     pub async fn split(&self, conn: &dyn Conn, scope: &Scope) -> Result<Vec<ZkPath>> {
         let mut roots = Vec::new();
         for root in &scope.roots {
-            match &self.0 {
+            match &self.path {
                 Some(list) if list.is_in(root) => roots.extend(self.cells(conn).await?),
                 _ => roots.push(root.clone()),
             }

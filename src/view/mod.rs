@@ -72,6 +72,7 @@
 //! - If an outage begins just after its first read, `TypedNode::follow` waits for the cell even without a time limit.
 //! - A view's `age()` counts from the server's last reply, not from the detection of an outage.
 
+mod cells;
 mod changes;
 mod checks;
 mod filter;

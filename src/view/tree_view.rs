@@ -18,7 +18,9 @@ use super::task::ViewTask;
 use super::updater::SharedView;
 use crate::conn::Conn;
 use crate::model::budget::budgeted;
-use crate::model::{Failed, IntoPath, Node, Result, Updates, ZkPath};
+use crate::model::{
+    DEFAULT_TIMEOUT, ErrorKind, Failed, IntoPath, Moment, Node, Result, Updates, ZkPath,
+};
 
 /// A subtree in memory. It follows the servers until its last clone and all streams of its changes are dropped.
 ///
@@ -74,12 +76,36 @@ impl TreeView {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    /// Waits until the view is not being read, and returns its state then.
+    /// Waits until the view has been read or has failed, and returns its state then.
+    ///
+    /// A broken connection or a session expiry is no failure, as long as a call would outlast it.
     pub(crate) async fn settled(&self) -> State {
-        let mut states = self.0.shared.state.subscribe();
-        let state = unconstrained(states.wait_for(|state| !matches!(state, State::Reading))).await;
-        // The sender lives as long as `self`.
-        state.map_or(State::Reading, |state| state.clone())
+        let shared = &self.0.shared;
+        let mut states = shared.state.subscribe();
+        let mut retry_until = None;
+        loop {
+            let state = states.wait_for(|state| !matches!(state, State::Reading));
+            // The sender lives as long as `self`.
+            let state = unconstrained(state).await.map_or(State::Reading, |state| state.clone());
+            match &state {
+                State::Down(None) => {}
+                State::Down(Some(err)) if err.kind() == ErrorKind::SessionExpired => {
+                    if retry_until.get_or_insert(Moment::after(DEFAULT_TIMEOUT)).is_past() {
+                        return state;
+                    }
+                }
+                _ => return state,
+            }
+            tokio::select! {
+                biased;
+                _ = unconstrained(states.changed()) => {}
+                checked = unconstrained(shared.check_reachable()) => {
+                    if let Err(err) = checked {
+                        return State::Down(Some(err));
+                    }
+                }
+            }
+        }
     }
 
     /// Waits until the view is complete and up to date.
@@ -263,7 +289,7 @@ mod tests {
     use super::*;
     use crate::Intercept;
     use crate::conn::{ConnExt as _, MemoryConn, MemoryEnsemble, Pending};
-    use crate::model::{Acl, ErrorKind, Mode, Op, Perms, Version};
+    use crate::model::{Acl, Mode, Op, Perms, Version};
     use crate::tree;
     use crate::view::updater::MAX_QUEUED_BATCHES;
     use crate::wildcard::Pattern;

@@ -29,7 +29,8 @@ use crate::runtime::reports;
 use crate::tree::{self, Rewatch, WatchConsumer};
 
 /// Delays between attempts to watch a subtree.
-const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
+pub(super) const RETRY_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
 
 /// The delay after an attempt that reached no server. It does not grow, so that a recovery is noticed soon.
 const UNSENT_RETRY: Duration = Duration::from_millis(300);
@@ -162,6 +163,15 @@ impl SharedView {
     /// Follows the subtree until the view ends.
     pub(super) async fn follow(self: Arc<Self>) {
         tree::follow(&*self.conn, &self.filter.root, RETRY_BACKOFF, ViewUpdater(&self)).await;
+    }
+
+    /// Fails if the connection has no server by the deadline of a call. It sends no request to a server.
+    ///
+    /// An idle view makes no call that could fail. After a success, this pauses, so that the view can read again.
+    pub(super) async fn check_reachable(&self) -> Result<()> {
+        self.conn.session(&self.filter.root).await.map_err(|err| err.with_op("watch"))?;
+        sleep(UNSENT_RETRY).await;
+        Ok(())
     }
 
     /// Fails in the child of a `fork`, where no task updates the view.
@@ -405,7 +415,7 @@ impl WatchConsumer for ViewUpdater<'_> {
 }
 
 /// Whether an error of this `kind` ends a view.
-fn is_final(kind: ErrorKind) -> bool {
+pub(super) fn is_final(kind: ErrorKind) -> bool {
     matches!(
         kind,
         ErrorKind::TooLarge

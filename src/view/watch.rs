@@ -1,6 +1,6 @@
 //! `view::watch`: a live view of all nodes that match a wildcard pattern.
 //!
-//! It has one `TreeView` per matching cell. A task adds and drops them when the configuration changes.
+//! It has one `TreeView` per matching cell. The task in `cells` adds and drops them when the configuration changes.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,15 +11,14 @@ use futures::stream::{self, BoxStream, SelectAll, StreamExt as _};
 use tokio::sync::{oneshot, watch};
 use tokio::task::unconstrained;
 
+use super::cells::{CellViews, follow_cells};
 use super::changes::{Change, State};
 use super::options::ViewOptions;
 use super::task::ViewTask;
 use super::tree_view::TreeView;
-use crate::cells::Cells;
-use crate::conn::scoped::ScopedConn;
-use crate::conn::{Conn, ConnExt as _};
+use crate::conn::Conn;
 use crate::model::budget::budgeted;
-use crate::model::{Error, ErrorKind, Failed, Node, Partial, Result, Updates, Watch, ZkPath};
+use crate::model::{Error, ErrorKind, Failed, Node, Partial, Result, Updates, ZkPath};
 use crate::runtime::background::check_not_forked;
 use crate::runtime::join::join_all;
 use crate::wildcard::{IntoPattern, Pattern};
@@ -31,6 +30,7 @@ use crate::wildcard::{IntoPattern, Pattern};
 /// that the pattern names, as in `/zk/{local,ams}/app`, fails with `UnknownCell` while it is not configured. If the
 /// pattern names just one cell, without braces, that error ends the view, unless the view has been read before.
 ///
+/// The cells are those of a [`MetaConn`](crate::MetaConn), or of the gateway to whose read port a `ZkConn` is connected.
 /// Each cell needs one session and one recursive watch. Servers before 3.6 have no recursive watches. The
 /// [module page](super) has an example.
 ///
@@ -52,11 +52,12 @@ pub fn watch(
     let task = ViewTask::spawn(following, move || {
         sender.send_if_modified(|cells| {
             // The task could not start, or has panicked.
-            if !cells.is_final {
+            let is_running = !cells.is_final;
+            if is_running {
                 let err = Error::new("watch", "/", ErrorKind::Closed);
-                cells.error = Some(err.with_detail("its task has stopped; create a new view"));
+                cells.end(err.with_detail("its task has stopped; create a new view"));
             }
-            !cells.is_final
+            is_running
         });
     });
     Ok(WildcardView { pattern, cells, _task: Arc::new(task) })
@@ -74,29 +75,11 @@ pub struct WildcardView {
     _task: Arc<ViewTask>,
 }
 
-/// The views of all matching cells.
-#[derive(Clone, Default)]
-struct CellViews {
-    /// By the root of their subtree. `None` until the cells are listed.
-    views: Option<BTreeMap<ZkPath, TreeView>>,
-    /// The name of the local cell, if the pattern has both that and `local`. Its only view is under that name.
-    repeated_cell: Option<String>,
-    /// Why the cells are no longer listed.
-    error: Option<Error>,
-    /// Whether the task has exited by itself, so that no cell will be added or removed.
-    is_final: bool,
-}
-
-impl CellViews {
-    fn iter(&self) -> impl Iterator<Item = (&ZkPath, &TreeView)> {
-        self.views.iter().flatten()
-    }
-}
-
 impl WildcardView {
     /// Waits until each cell has been read, or has failed, and returns the failed cells and unreadable nodes.
     ///
-    /// A cell that is down delays this call as much as it delays [`resolve`](crate::wildcard::resolve).
+    /// Like [`resolve`](crate::wildcard::resolve), it outlasts a broken connection and a session expiry. A cell that is
+    /// down delays both calls equally, unless the view has already failed to reach that cell.
     ///
     /// # Errors
     ///
@@ -111,13 +94,11 @@ impl WildcardView {
             |why| Error::new("watch", self.pattern.as_str(), ErrorKind::Closed).with_detail(why);
         check_not_forked().map_err(error)?;
         let mut cells = self.cells.clone();
-        // The task sets `views` or `error` before it drops its sender.
-        drop(unconstrained(cells.wait_for(|it| it.views.is_some() || it.error.is_some())).await);
+        // The task sets `views` or `failed` before it drops its sender.
+        drop(unconstrained(cells.wait_for(|it| it.views.is_some() || it.failed.is_some())).await);
         let cells = cells.borrow().clone();
         let states = join_all(cells.iter().map(|(_, view)| view.settled())).await;
-        let mut failed = Vec::from_iter(
-            cells.error.clone().map(|error| Failed { prefix: ZkPath::root(), error }),
-        );
+        let mut failed = Vec::from_iter(cells.failed.clone());
         let mut has_read_any = false;
         for ((root, _), state) in cells.iter().zip(&states) {
             has_read_any |= state.has_read(root);
@@ -137,11 +118,9 @@ impl WildcardView {
     /// The cell must be spelled as in the pattern, so `/zk/local/…` is found only by a pattern that contains `local`.
     pub fn get(&self, path: impl AsRef<str>) -> Option<Node> {
         let cells = self.cells.borrow();
-        let below_local = path.as_ref().strip_prefix("/zk/local");
-        let below_local = below_local.filter(|rest| rest.is_empty() || rest.starts_with('/'));
-        let renamed = cells.repeated_cell.as_ref().zip(below_local);
-        let renamed = renamed.map(|(cell, rest)| format!("/zk/{cell}{rest}"));
-        let path = renamed.as_deref().unwrap_or(path.as_ref());
+        let alias = cells.local_alias.as_ref();
+        let renamed = alias.and_then(|alias| alias.apply(&ZkPath::new(path.as_ref()).ok()?));
+        let path = renamed.as_ref().map_or(path.as_ref(), ZkPath::as_str);
         cells.iter().find_map(|(_, view)| view.get(path))
     }
 
@@ -158,9 +137,10 @@ impl WildcardView {
                 .found
                 .extend(view.snapshot().iter().map(|(path, node)| (path.clone(), node.clone())));
         }
-        let listing =
-            cells.error.map(State::Ended).or(cells.views.is_none().then_some(State::Reading));
-        nodes.failed.extend(listing.and_then(|state| failure(&ZkPath::root(), &state)));
+        nodes.failed.extend(match cells.failed {
+            None if cells.views.is_none() => failure(&ZkPath::root(), &State::Reading),
+            failed => failed,
+        });
         nodes
     }
 
@@ -169,7 +149,7 @@ impl WildcardView {
         let cells = self.cells.borrow();
         match cells.iter().map(|(_, view)| view.age()).max() {
             Some(age) => age,
-            None if cells.views.is_some() && cells.error.is_none() => Duration::ZERO,
+            None if cells.views.is_some() && cells.failed.is_none() => Duration::ZERO,
             None => Duration::MAX,
         }
     }
@@ -178,6 +158,9 @@ impl WildcardView {
     ///
     /// When a cell is removed from the configuration, its nodes end with a [`Change::Reset`]. The stream ends when
     /// all cells have [ended](State::Ended), and no more can be added.
+    ///
+    /// Until a `ZkConn` has reached a server, it does not know whether it has cells. The stream may then begin with a
+    /// [`State::Down`] for the part of the pattern before its first wildcard.
     pub fn changes(&self) -> Updates<Change> {
         let mut cells = self.cells.clone();
         cells.mark_changed();
@@ -211,56 +194,6 @@ fn failure(root: &ZkPath, state: &State) -> Option<Failed> {
         State::Down(Some(err)) | State::Ended(err) => err.clone(),
     };
     Some(Failed { prefix: root.clone(), error })
-}
-
-/// Keeps one view in `sender` for each subtree with matching nodes.
-async fn follow_cells(
-    conn: Arc<dyn Conn>,
-    pattern: Pattern,
-    options: ViewOptions,
-    sender: watch::Sender<CellViews>,
-) {
-    let options = options.with_pattern(pattern.clone());
-    let start = pattern.extend_to_wildcard(ZkPath::root());
-    // This view starts before the check, so that a dead ensemble costs one deadline for both.
-    let single = TreeView::at(conn.clone(), start.clone(), options.clone());
-    if !is_above_cells(&*conn, &start).await {
-        return sender.send_modify(|cells| {
-            cells.views = Some(BTreeMap::from([(start, single)]));
-            cells.is_final = true;
-        });
-    }
-    drop(single);
-    let conn: Arc<dyn Conn> = Arc::new(ScopedConn::new(conn).failing_fast());
-    let error = loop {
-        // `reloaded` is the watch on the list of cells, which fires when the configuration changes.
-        let (mut roots, reloaded) = match roots(&*conn, &pattern).await {
-            Ok(listing) => listing,
-            Err(err) => break err,
-        };
-        // That watch also fires if another cell becomes the local one.
-        let repeated_cell = pattern.repeated_cell(&*conn).await;
-        if repeated_cell.is_some() {
-            roots.retain(|root| !Cells::cell_of(root).is_ok_and(|cell| cell.is_local()));
-        }
-        sender.send_modify(|cells| {
-            cells.repeated_cell = repeated_cell;
-            let mut old = cells.views.take().unwrap_or_default();
-            let view = |root: ZkPath| {
-                // The view of an unknown cell has ended, but that cell may have been added now.
-                let running = old.remove(&root).filter(|it| !matches!(it.state(), State::Ended(_)));
-                let view = running
-                    .unwrap_or_else(|| TreeView::at(conn.clone(), root.clone(), options.clone()));
-                (root, view)
-            };
-            cells.views = Some(roots.into_iter().map(view).collect());
-        });
-        drop(reloaded.await);
-    };
-    sender.send_modify(|cells| {
-        cells.error = Some(error);
-        cells.is_final = true;
-    });
 }
 
 /// Merges the changes of all cells.
@@ -299,7 +232,7 @@ impl MergedChanges {
 
     /// Reads the changes of `cells`, and of no other views.
     fn follow(&mut self, cells: CellViews) {
-        if cells.is_final || cells.error.is_some() {
+        if cells.is_final {
             self.cells = None;
         }
         let queued = &mut self.queued;
@@ -322,26 +255,9 @@ impl MergedChanges {
                 (view.clone(), stop)
             });
         }
-        queued.extend(cells.error.map(|err| Change::State(ZkPath::root(), State::Ended(err))));
+        if let Some(Failed { prefix, error }) = cells.failed {
+            let state = if cells.is_final { State::Ended(error) } else { State::Down(Some(error)) };
+            queued.push(Change::State(prefix, state));
+        }
     }
-}
-
-/// Whether the subtree at `start` is in no single cell, as `/zk` on a `MetaConn`.
-async fn is_above_cells(conn: &dyn Conn, start: &ZkPath) -> bool {
-    // Only a connection to several cells, with paths below `/zk`, returns `UnknownCell` for `/`.
-    start.components().count() < 2
-        && matches!(conn.exists("/").await, Err(err) if err.kind() == ErrorKind::UnknownCell)
-}
-
-/// Returns one subtree for each matching cell, and a watch on the list of cells.
-async fn roots(conn: &dyn Conn, pattern: &Pattern) -> Result<(Vec<ZkPath>, Watch)> {
-    let top = ZkPath::root().child("zk");
-    if !pattern.matches_below(&top) {
-        let err = Error::new("watch", pattern.as_str(), ErrorKind::UnknownCell);
-        return Err(err.with_detail("expected /zk/<cell>/…"));
-    }
-    let (cells, watch) = conn.children_watch(&top).await?;
-    let names = pattern.cells(cells.names);
-    let roots = names.iter().map(|name| pattern.extend_to_wildcard(top.child(name))).collect();
-    Ok((roots, watch))
 }

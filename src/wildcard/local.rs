@@ -1,9 +1,10 @@
 //! Finds out whether a pattern names the local cell twice: as `local`, and by its name.
 
 use super::Pattern;
-use crate::cells::Cells;
-use crate::conn::{Conn, ConnExt as _};
-use crate::model::{CellName, ErrorKind};
+use super::pattern::Component;
+use crate::conn::Conn;
+use crate::model::{CellName, Result};
+use crate::tree::topology::CellList;
 
 impl Pattern {
     /// Removes the cell `local` from the pattern if the pattern also matches the local cell of `conn` by its real name.
@@ -16,23 +17,32 @@ impl Pattern {
     ///
     /// It only reads.
     pub async fn without_repeated_cell(&self, conn: &dyn Conn) -> Pattern {
-        match self.repeated_cell(conn).await {
-            Some(_) => self.without_cell(CellName::local().as_str()),
-            None => self.clone(),
-        }
+        self.try_without_repeated_cell(conn).await.unwrap_or_else(|_| self.clone())
     }
 
-    /// Returns the name of the local cell of `conn`, if the pattern has both that cell and `local`.
-    pub(crate) async fn repeated_cell(&self, conn: &dyn Conn) -> Option<String> {
-        let names_local = self.named_cells().contains(&CellName::local().to_string());
-        if !self.spans_cells() || !names_local {
-            return None;
+    /// Like [`without_repeated_cell`](Self::without_repeated_cell), but fails if `conn` has no session by its deadline.
+    pub(super) async fn try_without_repeated_cell(&self, conn: &dyn Conn) -> Result<Pattern> {
+        // The cells are below `/zk`, or below `/` in a mount of `/zk`.
+        if !(self.has_local_in_braces(0) || self.spans_cells() && self.has_local_in_braces(1)) {
+            return Ok(self.clone());
         }
-        // Only a `MetaConn` has this error for `/`. Servers before 3.7 must not get the next request.
-        if !conn.exists("/").await.is_err_and(|err| err.kind() == ErrorKind::UnknownCell) {
-            return None;
-        }
-        let local = conn.who_am_i(Cells::PREFIX).await.ok()?.pop()?.user;
-        self.matches_name(1, &local).then_some(local)
+        let list = CellList::find(conn).await?;
+        Ok(match list.path.as_ref().filter(|_| self.repeated_cell(&list).is_some()) {
+            Some(path) => self.without_cell(path.components().count(), CellName::local().as_str()),
+            None => self.clone(),
+        })
+    }
+
+    /// Returns the local cell of `list`, if the pattern has both that cell and `local`.
+    pub(crate) fn repeated_cell<'a>(&self, list: &'a CellList) -> Option<&'a CellName> {
+        let level = list.path.as_ref()?.components().count();
+        let local = list.local.as_ref()?;
+        (self.has_local_in_braces(level) && self.matches_name(level, local.as_str()))
+            .then_some(local)
+    }
+
+    fn has_local_in_braces(&self, level: usize) -> bool {
+        !matches!(self.components().get(level), Some(Component::Name(_)))
+            && self.names_at(level).contains(&CellName::local().to_string())
     }
 }

@@ -144,9 +144,14 @@ impl Pattern {
     ///
     /// `/zk` does not list `local`, and a cell that is named but unknown must be reported.
     #[doc(hidden)] // For the searches of the tools. It exposes the parsed components.
-    pub fn cells(&self, mut listed: Vec<String>) -> Vec<String> {
-        listed.retain(|name| self.matches_name(1, name));
-        listed.extend_from_slice(self.named_cells());
+    pub fn cells(&self, listed: Vec<String>) -> Vec<String> {
+        self.cells_at(1, listed)
+    }
+
+    /// Like [`cells`](Self::cells), if the name of the cell is the component at `level`.
+    pub(crate) fn cells_at(&self, level: usize, mut listed: Vec<String>) -> Vec<String> {
+        listed.retain(|name| self.matches_name(level, name));
+        listed.extend_from_slice(self.names_at(level));
         listed.sort_unstable();
         listed.dedup();
         listed
@@ -157,10 +162,10 @@ impl Pattern {
         self.names_at(1)
     }
 
-    /// Returns the pattern in which the braces in place of the cell lack the alternative `cell`.
-    pub(super) fn without_cell(&self, cell: &str) -> Pattern {
+    /// Returns the pattern in which the braces at `level` lack the alternative `cell`.
+    pub(super) fn without_cell(&self, level: usize, cell: &str) -> Pattern {
         let mut components = self.components.to_vec();
-        match components.get_mut(1) {
+        match components.get_mut(level) {
             Some(Component::Names(names)) => names.retain(|name| name != cell),
             Some(Component::Wild { patterns, names }) => {
                 patterns.retain(|pattern| pattern.as_str() != cell);

@@ -194,7 +194,8 @@ async fn search_patterns(conn: &dyn Conn, patterns: &[Pattern], goal: Goal) -> R
         patterns.chunk_by(|a, b| a.named_cells() == b.named_cells()).count() > 1;
     let mut distinct = Vec::new();
     for pattern in patterns {
-        distinct.push(pattern.without_repeated_cell(conn).await);
+        // After this error, the search would only wait for another deadline.
+        distinct.push(pattern.try_without_repeated_cell(conn).await?);
     }
     let mut searches = Vec::new();
     for pattern in &distinct {
@@ -434,10 +435,14 @@ impl<'a> CellSearch<'a> {
             return self.note(path, reply.and_then(|reply| read.reply(reply)), &mut accept);
         }
         let total = paths.len();
-        let send = |request: Request| {
-            call_batch(conn, request.with(|new| new.bulk.fails_fast = fails_fast), total)
+        let reads: Vec<_> = paths.into_iter().map(read).collect();
+        // Even a few large nodes can fill a slow link for so long that a lock is lost, so data is always paced.
+        let is_paced = matches!(reads.first(), Some(Read::Get(_)));
+        let send = |mut request: Request| {
+            request.bulk.fails_fast = fails_fast;
+            if is_paced { conn.call(request) } else { call_batch(conn, request, total) }
         };
-        let mut reader = BatchReader::new(paths.into_iter().map(read));
+        let mut reader = BatchReader::new(reads);
         while !self.is_conn_failed
             && let Some((path, reply)) = reader.next_via(&send).await
         {

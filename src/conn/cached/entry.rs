@@ -2,7 +2,10 @@
 
 use std::mem::size_of;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+
+use moka::notification::RemovalCause;
 
 use super::options::{CacheOptions, Callers};
 use super::ticket::Ticket;
@@ -17,19 +20,37 @@ const ENTRY_OVERHEAD: usize = 300;
 /// The cap on the lifetime of entries, because `moka` panics on extreme durations.
 const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
 
-pub(super) fn empty_entries(options: &CacheOptions, callers: Callers) -> Entries {
+/// Returns an empty store. It sets `has_evicted` when it evicts a valid entry of a preloaded node for lack of room.
+pub(super) fn empty_entries(
+    options: &CacheOptions,
+    callers: Callers,
+    has_evicted: &Arc<AtomicBool>,
+) -> Entries {
     // A read can fall back to a valid entry of any age.
     let lifetime = if callers.have_fallback(options) {
         MAX_TTL
     } else {
         options.acl_bound.saturating_add(options.max_stale).min(MAX_TTL)
     };
-    Entries::builder()
+    let builder = Entries::builder()
         .max_capacity(options.max_bytes)
         .weigher(|key, entry| entry.size(key))
         .eviction_policy(moka::policy::EvictionPolicy::lru())
-        .time_to_live(lifetime)
-        .build()
+        .time_to_live(lifetime);
+    // A listener slows each insert.
+    if options.preload.is_empty() {
+        return builder.build();
+    }
+    let preload = options.preload.clone();
+    let has_evicted = has_evicted.clone();
+    let on_removal = move |key: Arc<Key>, entry: Arc<CacheEntry>, cause| {
+        let is_preloaded = preload.iter().any(|top| key.path.is_in(top))
+            && !matches!(entry.value, CachedValue::Absent);
+        if cause == RemovalCause::Size && is_preloaded && entry.ticket.is_current() {
+            has_evicted.store(true, Ordering::Relaxed);
+        }
+    };
+    builder.eviction_listener(on_removal).build()
 }
 
 /// A cached value, with the `Ticket` that shows whether the value is still valid.

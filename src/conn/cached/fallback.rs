@@ -124,7 +124,7 @@ impl CacheState {
     /// Sends `request` to the inner connection. With stale reads, its reply also shows whether entries may fall back.
     pub(super) fn send(self: &Arc<Self>, request: Request) -> Pending<Reply> {
         // A connection can reply to these without its servers.
-        let is_local = matches!(request.op, Op::Session | Op::Lease { .. });
+        let is_local = matches!(request.op, Op::Session | Op::Namespace | Op::Lease { .. });
         if !self.has_fallback || is_local {
             return self.conn.call(request);
         }

@@ -409,6 +409,10 @@ impl CacheState {
                 });
             }
             Op::Sync => return self.sync(request),
+            // The inner connection would wait for a session, but a search may have to fall back in an outage.
+            Op::Namespace if self.subtrees.is_one_ensemble() => {
+                return Pending::ready(Ok(Reply::NO_CELLS));
+            }
             _ => None,
         };
         let Some(kind) = cacheable_kind else {

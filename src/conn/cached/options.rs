@@ -146,9 +146,11 @@ impl CacheOptions {
     ///
     /// **The preloaded nodes of a cell must fit into [`with_max_bytes`](Self::with_max_bytes).** If one subtree within a
     /// cell is too large, its preload stops at the limit, logs a warning, and pauses for five minutes or until a
-    /// reconnect. An outage then finds only some of the nodes, and none that have changed during the pause. The cache
-    /// does not detect subtrees that are too large only together, or a cell that is too large for a preload of `/zk`.
-    /// Their nodes evict each other, so each check downloads them again.
+    /// reconnect. An outage then finds only some of the nodes, and none that have changed during the pause.
+    ///
+    /// Preloaded nodes are also evicted if several subtrees are too large together, if a cell is too large for a preload
+    /// of `/zk`, or if your other reads need the room. The cache then logs one warning, but does not pause, so each check
+    /// downloads the evicted nodes again.
     ///
     /// # Errors
     ///

@@ -1,6 +1,7 @@
 //! Background tasks that load the subtrees of `CacheOptions::with_preload` into a `CachedConn` and refresh them.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tracing::warn;
@@ -28,21 +29,33 @@ pub(super) enum Round {
 /// Reads the subtrees of [`CacheOptions::with_preload`](super::CacheOptions::with_preload) for as long as `cache`
 /// exists.
 pub(super) fn start(cache: &Arc<CacheState>) {
+    let has_warned = Arc::new(AtomicBool::new(false));
     for path in &cache.options.preload {
-        cache.spawn(keep_loaded(cache.clone(), path.clone()));
+        cache.spawn(keep_loaded(cache.clone(), path.clone(), has_warned.clone()));
     }
 }
 
 /// Loads the subtree `path` in rounds, and at once after a gap.
 ///
 /// Events cannot replace the rounds, because entries are also invalidated without an event, and reads can fail.
-async fn keep_loaded(cache: Arc<CacheState>, path: ZkPath) {
+/// `has_warned` is whether any preload of the cache has reported a lack of room.
+async fn keep_loaded(cache: Arc<CacheState>, path: ZkPath, has_warned: Arc<AtomicBool>) {
+    let max_bytes = cache.options.max_bytes;
     loop {
         let mut missed = cache.subtrees.missed(path.as_str());
+        // Nothing is cached without the watch, so an earlier round would be wasted.
+        cache.subtrees.watched(path.as_str()).await;
         let interval = match cache.preload(path.clone()).await {
-            Round::Finished => (cache.options.acl_bound / 2).max(MIN_INTERVAL),
+            Round::Finished => {
+                if cache.subtrees.has_evicted_preload() && !has_warned.swap(true, Ordering::Relaxed)
+                {
+                    warn!(target: "zkcells::conn::cached", max_bytes,
+                        "preloaded nodes were evicted; raise CacheOptions::with_max_bytes, or preload less");
+                }
+                (cache.options.acl_bound / 2).max(MIN_INTERVAL)
+            }
             Round::Oversized => {
-                let max_bytes = cache.options.max_bytes;
+                has_warned.store(true, Ordering::Relaxed);
                 warn!(target: "zkcells::conn::cached", path = path.as_str(), max_bytes,
                     "a preload does not fit; raise CacheOptions::with_max_bytes, or preload a smaller subtree");
                 // The start of the watch is a gap, too, and is not worth another download.

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
@@ -17,15 +17,16 @@ use tokio::sync::watch;
 use super::entry::{Entries, empty_entries};
 use super::options::{CacheOptions, Callers};
 use super::ticket::{Period, Ticket};
-use crate::cells::Cells;
 use crate::conn::{Conn, ConnExt as _};
+use crate::model::origin::Origin;
 use crate::model::panics::contain;
 use crate::model::{
-    Caller, Error, ErrorKind, Event, EventHook, EventKind, Moment, MultiOp, Op, Read, Request,
-    Result, Session, TreeEvent, TreeWatch, ZkPath,
+    Caller, CellName, Error, ErrorKind, Event, EventHook, EventKind, Moment, MultiOp, Op, Read,
+    Request, Result, Session, TreeEvent, TreeWatch, ZkPath,
 };
-use crate::runtime::background::{BACKGROUND, check_not_forked, or_pending};
+use crate::runtime::background::{BACKGROUND, check_not_forked, or_pending, sleep};
 use crate::runtime::backoff::Backoff;
+use crate::tree::topology::CellList;
 use crate::tree::{self, Rewatch, WatchConsumer};
 
 /// Delays between attempts to watch a subtree.
@@ -60,6 +61,10 @@ struct SubtreeTable {
     callers: Callers,
     /// The entries of all cells, if they share one size limit, as in a gateway.
     shared_entries: Option<Entries>,
+    /// Whether any cell has evicted a preloaded node for lack of room.
+    has_evicted_preload: Arc<AtomicBool>,
+    /// Whether `conn` has said that it has no cells.
+    is_one_ensemble: AtomicBool,
     /// The subtrees, by the path of their root, such as `/zk/nyc` or `/`.
     ///
     /// Every read looks up `/`, which is the first key. That is cheaper than hashing it.
@@ -85,8 +90,8 @@ enum WatchStatus {
     /// Not watched, so nothing is cached.
     Unwatched,
     Watched(Arc<Period>),
-    /// The root of a tree of cells: each cell is a subtree of its own.
-    HasCells,
+    /// The root of a tree of cells, with the path of their list. Each cell is a subtree of its own.
+    HasCells(ZkPath),
     /// Cannot be watched.
     Unwatchable,
 }
@@ -114,14 +119,17 @@ impl Subtrees {
         options: CacheOptions,
         callers: Callers,
     ) -> Subtrees {
-        let shared_entries =
-            (callers == Callers::Independent).then(|| empty_entries(&options, callers));
+        let has_evicted_preload = Arc::default();
+        let shared_entries = (callers == Callers::Independent)
+            .then(|| empty_entries(&options, callers, &has_evicted_preload));
         let table = SubtreeTable {
             conn,
             listener,
             options,
             callers,
             shared_entries,
+            has_evicted_preload,
+            is_one_ensemble: AtomicBool::new(false),
             known: Arc::default(),
         };
         Subtrees { table: Arc::new(table), open: watch::Sender::new(()) }
@@ -129,6 +137,16 @@ impl Subtrees {
 
     pub(super) fn shared_entries(&self) -> Option<&Entries> {
         self.table.shared_entries.as_ref()
+    }
+
+    /// Whether a preloaded node has ever been evicted for lack of room.
+    pub(super) fn has_evicted_preload(&self) -> bool {
+        self.table.has_evicted_preload.load(Ordering::Relaxed)
+    }
+
+    /// Whether the wrapped connection is known to have no cells.
+    pub(super) fn is_one_ensemble(&self) -> bool {
+        self.table.is_one_ensemble.load(Ordering::Relaxed)
     }
 
     /// The ticket for a read of `path` that is about to be sent; `None` if it cannot be cached.
@@ -212,9 +230,10 @@ impl Subtrees {
             };
             let known = known.read();
             let own = subtree_of(&known, path.as_str());
+            let root = known.get("/").and_then(|top| top.root_of(path.as_str()));
             let may_be_own = |other: &&Arc<WatchedSubtree>| match own {
                 Some(own) => own.may_be(other),
-                None => other.is_local || Cells::cell_of(&path).is_ok_and(|cell| cell.is_local()),
+                None => other.is_local || root.is_some_and(is_local),
             };
             for period in known.values().filter(may_be_own).filter_map(|it| it.period()) {
                 period.note_event();
@@ -282,10 +301,8 @@ impl Subtrees {
             return Some(subtree);
         }
         let top = self.start("/");
-        if !matches!(*top.status.borrow(), WatchStatus::HasCells) {
-            return Some(top);
-        }
-        Some(self.start(cell_root(path)?))
+        let root = top.root_of(path)?;
+        Some(self.start(root))
     }
 
     /// Adds the subtree at `root` and starts its watch in the background, unless it exists.
@@ -298,15 +315,15 @@ impl Subtrees {
         if let Some(subtree) = known.get(root) {
             return subtree.clone();
         }
-        let cell = ZkPath::new(root).and_then(|root| Cells::cell_of(&root));
+        let SubtreeTable { options, callers, has_evicted_preload, .. } = &*self.table;
         let shared = self.shared_entries().cloned();
         let subtree = Arc::new(WatchedSubtree {
             prefix: root.trim_end_matches('/').into(),
             status: watch::Sender::new(WatchStatus::Unwatched),
-            is_local: cell.is_ok_and(|cell| cell.is_local()),
+            is_local: is_local(root),
             in_flight: InFlightCount::default(),
             entries: shared
-                .unwrap_or_else(|| empty_entries(&self.table.options, self.table.callers)),
+                .unwrap_or_else(|| empty_entries(options, *callers, has_evicted_preload)),
         });
         known.insert(root.into(), subtree.clone());
         let Ok(path) = ZkPath::new(root) else { return subtree };
@@ -322,17 +339,26 @@ impl Subtrees {
 
 fn subtree_of<'a>(known: &'a KnownSubtrees, path: &str) -> Option<&'a Arc<WatchedSubtree>> {
     let top = known.get("/")?;
-    if !matches!(*top.status.borrow(), WatchStatus::HasCells) {
-        return Some(top);
+    match top.root_of(path)? {
+        "/" => Some(top),
+        root => known.get(root),
     }
-    known.get(cell_root(path)?)
 }
 
-/// Returns `/zk/<cell>` for a path in a cell: everything before the third slash.
-fn cell_root(path: &str) -> Option<&str> {
-    let mut slashes = (0..path.len()).filter(|at| path.as_bytes()[*at] == b'/');
-    slashes.nth(1)?;
-    Some(&path[..slashes.next().unwrap_or(path.len())])
+/// Returns the root of the cell that has `path`, if that is below the `list` of cells.
+fn cell_root<'a>(list: &ZkPath, path: &'a str) -> Option<&'a str> {
+    let below = path.strip_prefix(list.as_str().trim_end_matches('/'))?.strip_prefix('/')?;
+    let name = below.split('/').next().filter(|name| !name.is_empty())?;
+    path.get(..path.len() - below.len() + name.len())
+}
+
+/// Returns the name of the cell at `root`.
+fn cell_name(root: &str) -> &str {
+    root.rsplit('/').next().unwrap_or_default()
+}
+
+fn is_local(root: &str) -> bool {
+    cell_name(root) == CellName::local().as_str()
 }
 
 /// Invalidates the entries of one subtree from each watch, and keeps its status up to date.
@@ -359,8 +385,6 @@ impl WatchConsumer for Invalidator<'_> {
         // `moka` frees entries only when it is used, which a removed cell no longer is.
         self.subtree.entries.run_pending_tasks();
         let final_status = match err.as_ref().map(Error::kind) {
-            // A connection that routes by cell has no cell for `/`.
-            Some(ErrorKind::UnknownCell) if self.root.is_root() => WatchStatus::HasCells,
             Some(ErrorKind::Unsupported | ErrorKind::Closed) => WatchStatus::Unwatchable,
             Some(ErrorKind::UnknownCell)
                 if is_first_attempt && self.table.forget_if_full(self.root) =>
@@ -382,12 +406,35 @@ impl SubtreeTable {
         root: ZkPath,
         mut open: watch::Receiver<()>,
     ) {
-        let invalidator =
-            Invalidator { table: &self, subtree: &subtree, root: &root, is_first_attempt: true };
         tokio::select! {
-            () = tree::follow(&*self.conn, &root, WATCH_BACKOFF, invalidator) => {}
+            () = self.watch(&subtree, &root) => {}
             _ = open.changed() => {}
         }
+    }
+
+    /// Watches `subtree`, unless it is the root of a tree of cells.
+    async fn watch(self: &Arc<Self>, subtree: &Arc<WatchedSubtree>, root: &ZkPath) {
+        if root.is_root() {
+            match self.find_cells().await {
+                Ok(None) => self.is_one_ensemble.store(true, Ordering::Relaxed),
+                Ok(Some(list)) => return subtree.set_status(WatchStatus::HasCells(list)),
+                Err(_) => return subtree.set_status(WatchStatus::Unwatchable),
+            }
+        }
+        let invalidator = Invalidator { table: self, subtree, root, is_first_attempt: true };
+        tree::follow(&*self.conn, root, WATCH_BACKOFF, invalidator).await;
+    }
+
+    /// Returns the list of cells, if there is one. It keeps trying until the connection is closed.
+    async fn find_cells(&self) -> Result<Option<ZkPath>> {
+        let mut backoff = WATCH_BACKOFF;
+        // A caller is probably waiting for the first attempt.
+        let mut found = Origin::Direct.scope(CellList::find(&*self.conn)).await;
+        while found.as_ref().is_err_and(|err| err.kind() != ErrorKind::Closed) {
+            sleep(backoff.next_delay()).await;
+            found = CellList::find(&*self.conn).await;
+        }
+        Ok(found?.path)
     }
 
     /// Removes the subtree `root` if there are too many. Returns whether it did.
@@ -435,6 +482,14 @@ impl SubtreeTable {
 }
 
 impl WatchedSubtree {
+    /// Returns the root of the subtree that has `path`; `None` outside the cells. This subtree must be that of `/`.
+    fn root_of<'a>(&self, path: &'a str) -> Option<&'a str> {
+        match &*self.status.borrow() {
+            WatchStatus::HasCells(list) => cell_root(list, path),
+            _ => Some("/"),
+        }
+    }
+
     /// Whether `other` may be the same cell.
     pub(super) fn may_be(&self, other: &WatchedSubtree) -> bool {
         if !self.is_local && !other.is_local {
@@ -450,9 +505,7 @@ impl WatchedSubtree {
     /// With `may_be`, a cell that has never been up would keep the local cell's reads from falling back.
     fn may_name(&self, other: &WatchedSubtree) -> bool {
         match (self.period(), other.period()) {
-            (Some(own), None) => {
-                other.is_local || other.prefix.strip_prefix("/zk/") == Some(own.session.cell())
-            }
+            (Some(own), None) => other.is_local || cell_name(&other.prefix) == own.session.cell(),
             _ => self.may_be(other),
         }
     }
@@ -545,7 +598,6 @@ mod tests {
     use super::*;
     use crate::cells::Cells;
     use crate::conn::meta::MetaConn;
-    use crate::runtime::background::sleep;
 
     #[tokio::test]
     async fn unknown_cells_take_bounded_memory_and_displace_no_known_one() {

@@ -301,8 +301,8 @@ impl<S> Job<S> {
         }
         for job in earlier {
             let op = &job.request.op;
-            let returns_nodes =
-                !op.is_write() && !matches!(op, Op::Sync | Op::Lease { .. } | Op::WhoAmI);
+            let returns_nodes = !op.is_write()
+                && !matches!(op, Op::Sync | Op::Lease { .. } | Op::WhoAmI | Op::Namespace);
             job.is_overtaken |= returns_nodes && job.must_precede(self);
         }
     }

@@ -2,12 +2,9 @@
 
 use crate::cells::Cells;
 use crate::model::{
-    Acl, Children, ErrorKind, EventKind, Identity, LeaveWatch, Node, Op, Perms, Reply, Request,
-    Result, Stat, Watch, WatchSender, ZkPath,
+    Acl, Children, ErrorKind, EventKind, LeaveWatch, Node, Op, Perms, Reply, Request, Result, Stat,
+    Watch, WatchSender, ZkPath,
 };
-
-/// The scheme of the identity that names the local cell.
-const CELL_SCHEME: &str = "cell";
 
 /// The node `/zk` and its watches, which report the end of the session when this is dropped.
 #[derive(Default)]
@@ -35,11 +32,9 @@ impl CellList {
             Op::Exists(leave) => Reply::Exists(Some(stat), add_watch(&mut self.data, path, *leave)),
             // Copies and backups take this ACL along. Without `ADMIN`, it would lock the real node that gets it.
             Op::Acl => Reply::Acl(vec![Acl::world(Perms::ALL)], stat),
-            // The virtual node has no session. Its only identity tells searches which cell `local` repeats.
-            Op::WhoAmI => {
+            Op::Namespace => {
                 let local = cells.local().ok().filter(|local| cells.listed().contains(local));
-                let identity = local.map(|local| Identity::new(CELL_SCHEME, local.as_str()));
-                Reply::Identities(identity.into_iter().collect())
+                Reply::with_cells(path, local)
             }
             op if op.is_write() => {
                 let err = request.error(ErrorKind::ReadOnly);

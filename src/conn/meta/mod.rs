@@ -214,7 +214,7 @@ impl Conn for MetaConn {
         let reply = match &request.op {
             Op::ReadMany(_) => return self.read_many(request),
             Op::Multi(_) => self.multi(request),
-            _ if Position::of(&request.path).is_cell_list() => {
+            op if matches!(op, Op::Namespace) || Position::of(&request.path).is_cell_list() => {
                 self.0.cache.read_cell_list(&request).map(|reply| Pending::ready(Ok(reply)))
             }
             _ if request.is_sequential_create() && is_cell_root(&request.path) => {

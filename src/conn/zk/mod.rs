@@ -167,11 +167,11 @@ use shared_session::CellMembership;
 /// # Slow networks and heavy load
 ///
 /// - At worst, with nodes of 1 MiB, a server must hold 2 GiB of replies to one session's single calls.
-/// - Bulk reads of more than 32 nodes share one queue, so they wait for earlier scans.
+/// - Bulk reads share one queue, so they wait for earlier scans. Listings and a `read_many` of up to 32 nodes do not.
 /// - On a slow network, these transfers can delay other calls and cost a lock:
 ///   - many large single reads or writes, or 1,000 requests to a very slow server;
 ///   - a scan whose sample has missed large nodes, if the session timeout is short;
-///   - up to 32 nodes of a wildcard, a listing or a mirror.
+///   - up to 32 very long lists of children, or large nodes of a recipe's listing, a name lookup or a mirror.
 #[doc(alias = "DialZk")]
 #[derive(Clone)]
 pub struct ZkConn {

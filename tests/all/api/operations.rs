@@ -22,6 +22,7 @@ async fn every_op_can_be_built_and_sent() {
         ("multi", Op::Multi(vec![MultiOp::check(path.clone(), Version::Exact(1))])),
         ("sync", Op::Sync),
         ("session", Op::Session),
+        ("namespace", Op::Namespace),
         ("lease", Op::lease(LeaseFrom::Check, None)),
         ("delete", Op::delete(Version::Exact(1))),
     ];

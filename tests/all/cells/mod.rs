@@ -2,7 +2,9 @@
 
 mod configuration;
 mod existing_ensembles;
+mod failures;
 mod input;
+mod namespace;
 pub(crate) mod reload;
 mod roots;
 mod secrets;

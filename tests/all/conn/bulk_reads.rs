@@ -171,6 +171,17 @@ async fn a_scan_does_not_fill_a_slow_link() {
 }
 
 #[tokio::test]
+async fn a_wildcard_with_few_matches_does_not_fill_a_slow_link() {
+    let (_server, proxy, _) = serve(0, 8).await;
+    let conn = distant(&proxy).await;
+    proxy.throttle(Some(2_000_000));
+    let nodes = zkcells::wildcard::read(&conn, "/d/*").await.unwrap().complete().unwrap();
+    assert_eq!(nodes.len(), 8);
+    let most = most_bytes_in_flight(&proxy.log());
+    assert!(most < 6 * MIB, "{most}");
+}
+
+#[tokio::test]
 async fn the_short_batches_of_a_wildcard_over_large_nodes_are_paced() {
     let (_server, proxy, _) = serve(0, 40).await;
     let conn = distant(&proxy).await;

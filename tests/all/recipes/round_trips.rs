@@ -67,8 +67,9 @@ impl Client {
 ///
 /// `None` if it needs no server.
 fn describe(request: &Request) -> Option<String> {
-    if let Op::Session | Op::Lease { from: LeaseFrom::LastWrite | LeaseFrom::Nothing, .. } =
-        request.op
+    if let Op::Session
+    | Op::Namespace
+    | Op::Lease { from: LeaseFrom::LastWrite | LeaseFrom::Nothing, .. } = request.op
     {
         return None;
     }

@@ -10,8 +10,8 @@ use tracing::field::{Field, Visit};
 use tracing::{Level, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 use zkcells::{
-    Acl, Auth, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, Loss, MetaConn, Mode, Multi,
-    Perms, Read, SessionOptions, Version, ZkConn, ZkPath,
+    Acl, Auth, CacheOptions, CachedConn, Cells, Conn, ConnExt as _, CreateOptions, ErrorKind, Loss,
+    MetaConn, Mode, Multi, Perms, Read, SessionOptions, Version, ZkConn, ZkPath, tree,
 };
 use zkcells_testkit::cells::fresh_root;
 use zkcells_testkit::proxy::{Direction, FaultProxy};
@@ -19,6 +19,7 @@ use zkcells_testkit::servers::Ensemble;
 
 use crate::support::own_process::in_own_process;
 use crate::support::servers::nyc;
+use crate::support::table::Table;
 use crate::support::{disconnect, soon};
 
 // --- events -------------------------------------------------------------------------------------
@@ -280,6 +281,42 @@ fn a_failed_reload_is_logged_once() {
         assert_eq!(lines, [kept, "INFO configuration reloaded"]);
         assert!(event[0].get("error").contains("found the number 7"), "{:?}", event[0]);
         assert_eq!(event[1].get("cells"), "2");
+    });
+}
+
+#[test]
+fn preloads_that_do_not_fit_are_logged_once() {
+    in_own_process(preloads_that_do_not_fit_are_logged_once, async {
+        listen();
+        tokio::time::pause();
+        let conn = MetaConn::new(Cells::builder().cell("nyc", "memory:").build().unwrap());
+        let mut table = Table::default();
+        for (preloads, warnings) in [
+            (&["/zk/nyc/a"][..], 0),
+            (&["/zk/nyc/a", "/zk/nyc/b"], 1),
+            (&["/zk/nyc"], 1),
+            (&["/zk"], 1),
+        ] {
+            let paths = (0..50).flat_map(|n| ["a", "b"].map(|dir| format!("/zk/nyc/{dir}/{n}")));
+            let nodes = paths.map(|path| (path, vec![0; 1000]));
+            tree::create_many(&conn, nodes, Mode::Persistent).await.unwrap();
+            let mut options = CacheOptions::default().with_max_stale(Duration::MAX);
+            for path in preloads {
+                options = options.with_preload(*path).unwrap();
+            }
+            ALL.lock().unwrap().clear();
+            let _cache = CachedConn::new(conn.clone(), options.with_max_bytes(100_000));
+            // The entries of deleted nodes are evicted, too, but nothing is lost with them.
+            for _ in 0..10 {
+                let job = conn.create("/zk/nyc/a/job-", [0; 10_000], Mode::PersistentSequential);
+                let (job, _) = job.await.unwrap();
+                tokio::time::sleep(Duration::from_secs(5)).await;
+                conn.delete(job, Version::Any).await.unwrap();
+            }
+            let all = ALL.lock().unwrap();
+            let logged = all.iter().filter(|event| event.target == "zkcells::conn::cached");
+            table.check(preloads, logged.count(), warnings);
+        }
     });
 }
 

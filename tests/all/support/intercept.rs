@@ -125,7 +125,10 @@ pub fn count_requests(conn: Arc<dyn Conn>, count: &Arc<AtomicUsize>) -> Arc<dyn 
     let count = count.clone();
     Intercept::new(conn).on(move |request| {
         // A session request is not sent to a server.
-        count.fetch_add(usize::from(!matches!(request.op, Op::Session)), Ordering::SeqCst);
+        count.fetch_add(
+            usize::from(!matches!(request.op, Op::Session | Op::Namespace)),
+            Ordering::SeqCst,
+        );
         None
     })
 }

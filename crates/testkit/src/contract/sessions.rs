@@ -7,10 +7,13 @@ use std::time::Duration;
 use zkcells::conn::plumbing::{LeaseFrom, Op, Reply, Request};
 use zkcells::{
     Acl, Conn as _, ConnExt as _, ErrorKind, Loss, Mode, Moment, Multi, Read, ScopedConn,
-    SessionState, Version,
+    SessionState, Version, ZkPath,
 };
 
 use super::Bench;
+
+/// A deadline that a busy machine meets.
+const LIMIT: Duration = Duration::from_secs(60);
 
 pub async fn a_session_describes_itself(b: Bench) {
     let session = b.session().await;
@@ -139,6 +142,29 @@ pub async fn a_session_names_its_cell(b: Bench) {
     assert!(!session.cell().is_empty(), "{b}");
     let theirs = b.ok(other.session(b.at("/none")).await);
     assert_eq!(session.cell(), theirs.cell(), "{b}");
+}
+
+pub async fn a_connection_says_where_its_cells_are(b: Bench) {
+    let ask =
+        async |path| match b.conn.call(Request::new(Op::Namespace, path).with_timeout(LIMIT)).await
+        {
+            Ok(Reply::Namespace { cell_list, local_cell }) => (cell_list, local_cell),
+            Err(err) if err.kind() == ErrorKind::Unsupported => (None, None),
+            other => panic!("{b}: {other:?}"),
+        };
+    assert_eq!(ask(b.path("")).await, (None, None), "{b}");
+    match ask(ZkPath::root()).await {
+        (Some(list), local) => {
+            assert!(b.path("").is_in(&list), "{b}: {list}");
+            let names = b.ok(b.conn.children(&list).await).names;
+            assert!(local.is_none_or(|local| names.contains(&local.to_string())), "{b}");
+        }
+        (None, local) => {
+            assert_eq!(local, None, "{b}");
+            // Without cells, one session serves all paths.
+            assert_eq!(b.ok(b.conn.session("/").await).id(), b.session().await.id(), "{b}");
+        }
+    }
 }
 
 pub async fn close_ends_the_session(b: Bench) {

@@ -192,6 +192,7 @@ macro_rules! contract_suite {
             sessions::a_lease_on_a_node_just_seen_starts_from_the_last_write,
             sessions::a_lease_ends_with_its_node,
             sessions::a_session_names_its_cell,
+            sessions::a_connection_says_where_its_cells_are,
             sessions::close_ends_the_session,
             sessions::a_closed_connection_refuses_every_operation,
             sessions::a_second_close_succeeds,

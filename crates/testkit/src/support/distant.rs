@@ -26,7 +26,7 @@ pub fn leaves(top: &str) -> Vec<(ZkPath, &'static str)> {
 pub fn distant(near: Arc<MemoryConn>, downloaded: Arc<AtomicUsize>) -> Arc<dyn Conn> {
     Intercept::new(near.clone()).on(move |request| {
         // A session request is not sent to a server.
-        if matches!(request.op, Op::Session) {
+        if matches!(request.op, Op::Session | Op::Namespace) {
             return None;
         }
         let arrival = sleep(ROUND_TRIP);

@@ -256,6 +256,7 @@ impl EnsembleState {
             Op::Sync => Reply::Done,
             Op::Lease { from, czxid } => self.lease(session, path, *from, *czxid)?,
             Op::Session => Reply::Session(client_of(&self.clients, session)?.session.clone()),
+            Op::Namespace => Reply::NO_CELLS,
         })
     }
 

@@ -337,8 +337,8 @@ impl LinkState {
     /// Sends a reply now, or queues it in `delayed` if there is a delay or an earlier delayed reply.
     fn respond(&mut self, seq: u64, mut job: Box<Job>, result: Result<Reply>) {
         let previous_due = self.delayed.back().map(|last| last.due);
-        // A real connection replies to `Op::Session` without a server, so that reply is never delayed.
-        let is_local = matches!(job.request.op, Op::Session);
+        // A real connection replies to these without a server, so they are never delayed.
+        let is_local = matches!(job.request.op, Op::Session | Op::Namespace);
         if is_local || (previous_due.is_none() && self.faults.delay.is_zero()) {
             return job.respond(result);
         }
@@ -372,7 +372,7 @@ fn kind_of(op: &Op) -> Option<OpKind> {
         Op::Multi(_) => OpKind::Multi,
         Op::Lease { .. } | Op::Sync => OpKind::Check,
         Op::WatchTree => OpKind::Watch,
-        Op::Session => return None,
+        Op::Session | Op::Namespace => return None,
         _ => OpKind::Read,
     })
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use zkcells_wire::rules::is_gateway_session;
 
 use super::state::calls::SendTurn;
 use super::state::ephemerals::EphemeralRoom;
@@ -172,6 +173,11 @@ impl Driver {
         }
         match request.op {
             Op::Session => Some(Ok(Reply::Session(self.sessions.current()?.clone()))),
+            Op::Namespace if is_gateway_session(self.sessions.current()?.id()) => {
+                // A read port does not tell its clients which cell is local.
+                Some(Ok(Reply::with_cells(&request.path, None)))
+            }
+            Op::Namespace => Some(Ok(Reply::NO_CELLS)),
             _ => self.local_lease(request).map(Ok),
         }
     }

@@ -18,9 +18,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use futures::stream::StreamExt as _;
 use zkcells::internal::Position;
-use zkcells::internal::tree::Reserved;
+use zkcells::internal::tree::{CellList, Reserved};
 use zkcells::tree::{Aspects, Entry, Pair, ScanOptions};
-use zkcells::{Acl, Cells, ConnExt as _, Error, ErrorKind, Mode, Perms, Result, Stat, ZkPath};
+use zkcells::{Acl, Error, ErrorKind, Mode, Perms, Result, Stat, ZkPath};
 use zkcells_data::PathFilter;
 use zkcells_data::sources::{
     Consistency, Source, Subtree, check_root_identity, compared_scope, hidden_acl, pairs,
@@ -263,7 +263,7 @@ impl Pass<'_> {
                 Err(err) => return Err(err),
             }
         }
-        self.leave_until(None).await;
+        self.leave_until(None).await?;
         let Phases { first_acls, writes, deletes, counters, last_acls } = self.phases;
         let mut deletes = deletes.finish();
         if !self.result.skipped.is_empty() {
@@ -289,7 +289,7 @@ impl Pass<'_> {
         if self.skipped.as_ref().is_some_and(|skipped| path.is_in(skipped)) {
             return Ok(());
         }
-        self.leave_until(Some(&path)).await;
+        self.leave_until(Some(&path)).await?;
         if let Some(entry) = pair.source.take_if(|entry| entry.stat.is_ephemeral()) {
             if self.source.scope().roots == [entry.path.clone()] && !self.options.keep_extra {
                 let why = "it is ephemeral, and such nodes are not copied; name a persistent node";
@@ -597,13 +597,13 @@ impl Pass<'_> {
     }
 
     /// Finishes the pending nodes that are not ancestors of `next`.
-    async fn leave_until(&mut self, next: Option<&ZkPath>) {
+    async fn leave_until(&mut self, next: Option<&ZkPath>) -> Result<()> {
         while let Some(PendingNode { path, counter, counter_lag, last_acl }) =
             self.stack.pop_if(|pending| next.is_none_or(|next| !next.is_in(&pending.path)))
         {
-            // `/zk` may be the virtual list of cells, which has no counter.
+            // The list of cells and its parent are virtual, so they have no counter.
             if counter_lag > 0
-                && (path != Cells::PREFIX || self.target.conn.session(&path).await.is_ok())
+                && !CellList::find(self.target.conn).await?.path.is_some_and(|it| it.is_in(&path))
             {
                 self.result.steps += u64::from(counter_lag);
                 self.phases.counters.push(Edit::RaiseCounter {
@@ -616,6 +616,7 @@ impl Pass<'_> {
                 self.phases.last_acls.push(edit);
             }
         }
+        Ok(())
     }
 }
 

@@ -6,6 +6,7 @@ mod doctor;
 mod existing_ensembles;
 mod history;
 mod library_client;
+mod namespace;
 mod old_ensembles;
 mod operations;
 mod other_libraries;
