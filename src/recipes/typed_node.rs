@@ -101,8 +101,9 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 /// ```
 ///
 /// If zkcells cannot tell where an unknown field belongs after your update, the write fails with `BadData` and changes
-/// nothing. That happens mostly when you edit an array element that has unknown fields. To avoid it, let your type hold
-/// its unknown fields in a `#[serde(flatten)]` map. The [details](Self#details-of-unknown-fields) are listed below.
+/// nothing. That happens mostly when you edit an array element that has unknown fields, or move such an object to
+/// another key. To avoid it, let your type hold its unknown fields in a `#[serde(flatten)]` map. The
+/// [details](Self#details-of-unknown-fields) are listed below.
 ///
 /// # Concurrent updates
 ///
@@ -139,29 +140,36 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 ///
 /// An update writes the new value as `T` encodes it, and then adds what `T` could not represent:
 ///
-/// - An unknown field keeps its exact text and its path of keys, even if the update puts another object at that path,
+/// - An unknown field keeps its exact text and its path of keys, even if the update puts a new object at that path,
 ///   or if `T` omits the enclosing struct because it has its default value.
 /// - In an array, an unknown field moves with its element, as long as that element is unchanged.
 /// - An unknown field is deleted only when the update removes the option, map entry, variant or element that contains
 ///   it.
 /// - A scalar keeps its stored value if `T` encodes it the same before and after the update. So `#[serde(other)]` does
 ///   not overwrite a variant that a newer program has written.
+/// - Another spelling of a value that `T` knows causes no error. Examples are the alias of a variant, `+00:00` for `Z`,
+///   and an old format that `T` migrates. If one of them cannot be kept, all are written as `T` spells them. A scalar is
+///   treated as a newer variant only if `T` also decodes nonsense to the same value.
 ///
 /// The write fails with `BadData` in these cases:
 ///
-/// - The new place of an unknown field or a kept scalar is unclear, as in an edited element or an edited array of
+/// - The new place of an unknown field or a newer variant is unclear, as in an edited element or an edited array of
 ///   scalars.
-/// - Keeping the field or scalar would change the new value.
-/// - An unknown field is inside a field that `T` reads through an `alias`. Rename fields with `rename` instead.
-/// - The update edits or removes an array or element with a scalar that `T` spells differently, such as `Z` for a
-///   stored `+00:00`. A flattened map does not help here, but rewriting the node once with [`set`](Self::set) does. A
-///   `HashSet` with such a scalar can fail even if it is unchanged, so use a `BTreeSet`.
-/// - The search for unknown fields would decode more than 256 MiB.
+/// - An unchanged object with unknown fields or newer variants moves to another key, or another object moves to its key.
+///   Examples are a swap of two fields and a renamed map key. Edits that have the same result are refused, too.
+/// - Keeping the field or variant would change the new value.
+/// - An unknown field is inside a field that `T` reads through an `alias`.
+/// - The search for unknown fields and other spellings would decode more than 256 MiB.
+///
+/// **Do not rename a field with `alias` while older programs still write.** They keep the new name as an unknown field,
+/// and add the old one with its default, such as `null`. The newer program then fails with "duplicate field". Keep the
+/// stored name with `rename` instead.
 ///
 /// In these cases, stored data is lost or stays in its old place, without an error:
 ///
-/// - If an object moves to another key, or out of a map, its unknown fields and newer variants do not move with it. The
-///   same is true if you swap equal elements, because the JSON of the value stays the same.
+/// - If one update both moves and edits an object, or only copies it, the result looks like a new object. So its unknown
+///   fields and newer variants stay under the old key, or are deleted with that key.
+/// - If you swap equal objects or elements, their unknown fields do not move, because the JSON of the value is the same.
 /// - If an internally tagged enum changes its variant, it keeps the unknown fields of the former variant, because they
 ///   stay under their keys.
 /// - If a key has `skip_deserializing` anywhere in `T`, no stored scalar with that key is kept, in any part of the

@@ -16,7 +16,7 @@ pub(super) fn mark<'a>(trials: &Trials, stored: Node<'a>, old: Node<'a>) -> Resu
     // The keys that a type skips in its own JSON have `skip_deserializing`.
     let only_written = HashSet::from_iter((trials.skipped_keys)(old.text));
     mark_altered(stored, &only_written, Kind::Object);
-    check_links(trials, stored, old)
+    Ok(())
 }
 
 fn link<'a>(stored: Node<'a>, old: Node<'a>) {
@@ -120,7 +120,7 @@ fn read_by_structs(trials: &Trials, stored: &Json, fields: &[Node]) -> HashSet<u
 
 /// Marks the scalars and arrays of scalars that the type writes differently, and the elements that it drops.
 ///
-/// `within` is `Array` anywhere below an array. A mark can cause a refusal there, so another spelling gets none.
+/// `within` is `Array` anywhere below an array. There, a mark hinders edits, so needless escapes and zeros get none.
 fn mark_altered(stored: &Json, only_written: &HashSet<String>, within: Kind) {
     let Some(old) = stored.old.get().filter(|old| old.kind == stored.kind) else { return };
     let is_flat = |array: &Json| array.children.iter().all(|child| child.kind == Kind::Scalar);
@@ -151,7 +151,7 @@ fn mark_altered(stored: &Json, only_written: &HashSet<String>, within: Kind) {
 }
 
 /// Returns the digests of the elements of `array`. A set may sort them, and drop repetitions.
-fn contents(array: &Json) -> HashSet<u64> {
+pub(super) fn contents(array: &Json) -> HashSet<u64> {
     array.children.iter().map(|element| element.digest(Order::Matters)).collect()
 }
 
@@ -170,7 +170,7 @@ fn mark_dropped(array: &Json) {
 /// Shows that each element with a mark can stand in for the old one that it is linked to.
 ///
 /// Two exchanged elements would pass if both were replaced. So each trial replaces those whose number has a certain bit.
-fn check_links<'a>(trials: &Trials, stored: Node<'a>, old: Node<'a>) -> Result<'a> {
+pub(super) fn check_links<'a>(trials: &Trials, stored: Node<'a>, old: Node<'a>) -> Result<'a> {
     let is_doubtful = |parent: Kind, value: &Json| {
         let differs = |old: &Json| !old.equals(value, Order::Matters);
         parent == Kind::Array && value.marked().is_some() && value.old.get().is_some_and(differs)

@@ -6,16 +6,19 @@
 //!
 //! A stored field is unknown until a trial shows that the type reads it. It then needs a place, unless a trial shows that
 //! the update has removed its holder. Whatever is not shown is refused, so a rare case needs no code of its own.
+//! `moves` refuses a value that changes its key, and `spellings` finds the marks that must not cause a refusal.
 
 mod marks;
 mod merge;
+mod moves;
+mod spellings;
 mod tree;
 mod trials;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use self::tree::{Json, Mark};
+use self::tree::{Json, Mark, Node};
 use self::trials::{Refusal, Trials};
 use crate::model::{Error, ErrorKind, Result, ZkPath};
 
@@ -38,10 +41,27 @@ pub(super) fn keep<T: Serialize + DeserializeOwned>(
     let text = |data| zkcells_text::decode(data).map_err(|why| failed(why.into()));
     let texts = [text(stored)?, text(old)?, text(new)?];
     let [stored, old, new] = &texts.each_ref().map(|text| Json::parse(text.trim()));
-    let trials = Trials::of::<T>();
-    let marked = marks::mark(&trials, stored, old);
-    let merged = marked.and_then(|()| merge::merge(&trials, stored, old, new));
+    let merged = mark_and_merge(&Trials::of::<T>(), stored, old, new);
     merged.map(String::into_bytes).map_err(|refusal| failed(explain(refusal, stored)))
+}
+
+fn mark_and_merge<'a>(
+    trials: &Trials,
+    stored: Node<'a>,
+    old: Node<'a>,
+    new: Node<'a>,
+) -> trials::Result<'a, String> {
+    marks::mark(trials, stored, old)?;
+    let merge = || {
+        marks::check_links(trials, stored, old)?;
+        moves::check(stored, old, new)?;
+        merge::merge(trials, stored, old, new)
+    };
+    match merge() {
+        // Other spellings are kept if possible, but are not worth a refusal. Finding them takes a trial for each.
+        Err(Refusal::NoPlace(_)) if spellings::unmark(trials, stored, old)? => merge(),
+        merged => merged,
+    }
 }
 
 /// Returns the message for `refusal`. It has the keys of `stored`, but none of its values.

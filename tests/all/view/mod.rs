@@ -3,6 +3,7 @@
 mod background;
 mod consistency;
 mod hidden_changes;
+mod moves_and_spellings;
 mod staleness;
 mod two_releases;
 mod typed_nodes;

@@ -1,10 +1,13 @@
 //! An update by an older release has the result that the same update by a newer one would have.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv6Addr;
 
 use serde::{Deserialize, Serialize};
 use zkcells::recipes::TypedNode;
-use zkcells::{ConnExt as _, ErrorKind, MemoryConn, Mode};
+use zkcells::{ConnExt as _, ErrorKind, MemoryConn, Mode, tree};
+
+use crate::support::table::Table;
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
@@ -122,6 +125,31 @@ async fn an_older_release_loses_and_moves_no_field_of_a_newer_one() {
     }
 }
 
+/// A value that migrates when it is read: format 1 has seconds, and format 2 has milliseconds.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(from = "StoredTimeout", into = "StoredTimeout")]
+struct Timeout {
+    millis: u32,
+}
+
+#[derive(Serialize, Deserialize)]
+struct StoredTimeout {
+    format: u32,
+    value: u32,
+}
+
+impl From<StoredTimeout> for Timeout {
+    fn from(stored: StoredTimeout) -> Self {
+        Timeout { millis: if stored.format == 2 { stored.value } else { stored.value * 1000 } }
+    }
+}
+
+impl From<Timeout> for StoredTimeout {
+    fn from(timeout: Timeout) -> Self {
+        StoredTimeout { format: 2, value: timeout.millis }
+    }
+}
+
 /// Defines the types of a release whose hosts move. Only the newer one has the field `$port` and the role `$witness`.
 macro_rules! fleet {
     ($name:ident $(, $port:ident, $witness:ident)?) => {
@@ -131,6 +159,7 @@ macro_rules! fleet {
             #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
             pub(super) enum Role {
                 #[default]
+                #[serde(alias = "Participant")]
                 Voter,
                 $($witness,)?
                 #[serde(other)]
@@ -141,6 +170,7 @@ macro_rules! fleet {
             pub(super) struct Host {
                 pub(super) name: String,
                 pub(super) role: Role,
+                pub(super) ip: Option<Ipv6Addr>,
                 $(#[serde(default, skip_serializing_if = "is_default")] pub(super) $port: u16,)?
             }
 
@@ -148,6 +178,7 @@ macro_rules! fleet {
             #[serde(default)]
             pub(super) struct Fleet {
                 pub(super) term: u32,
+                pub(super) timeout: Timeout,
                 pub(super) roles: Vec<Role>,
                 pub(super) primary: Option<Host>,
                 #[serde(skip_serializing_if = "is_default")]
@@ -178,6 +209,13 @@ macro_rules! fleet {
                         Edit::MoveOverOption => self.primary = Some(self.list.remove(0)),
                         Edit::MoveIntoElement => self.retired.push([(1, self.list.remove(0))].into()),
                         Edit::AddRole => self.roles.insert(0, Role::Voter),
+                        Edit::RaiseTimeout => self.timeout.millis += 1,
+                        Edit::Swap => std::mem::swap(self.primary.as_mut().unwrap(), self.zones.get_mut("a").unwrap()),
+                        Edit::Demote => self.standby = self.primary.replace(new),
+                        Edit::Promote => self.primary = self.zones.remove("a"),
+                        Edit::RenameKey => self.zones = [("b".into(), self.zones["a"].clone())].into(),
+                        Edit::MoveFromOption => self.spares.extend(self.primary.take()),
+                        Edit::MoveFromMap => self.retired.push([(1, self.zones.remove("a").unwrap())].into()),
                     }
                 }
             }
@@ -204,11 +242,19 @@ enum Edit {
     MoveOverOption,
     MoveIntoElement,
     AddRole,
+    RaiseTimeout,
+    Swap,
+    Demote,
+    Promote,
+    RenameKey,
+    MoveFromOption,
+    MoveFromMap,
 }
 
 /// The edits that must succeed if all hosts have different names.
-const CERTAIN: [Edit; 10] = [
+const CERTAIN: [Edit; 11] = [
     Edit::OtherField,
+    Edit::RaiseTimeout,
     Edit::RenamePrimary,
     Edit::ClearPrimary,
     Edit::Insert,
@@ -220,9 +266,19 @@ const CERTAIN: [Edit; 10] = [
     Edit::MoveToMap,
 ];
 
-/// The edits that may be refused.
-const DOUBTFUL: [Edit; 4] =
-    [Edit::RenameElement, Edit::MoveOverOption, Edit::MoveIntoElement, Edit::AddRole];
+/// The edits that may be refused if the older release does not know all of the stored value.
+const DOUBTFUL: [Edit; 10] = [
+    Edit::RenameElement,
+    Edit::MoveOverOption,
+    Edit::MoveIntoElement,
+    Edit::AddRole,
+    Edit::Swap,
+    Edit::Demote,
+    Edit::Promote,
+    Edit::RenameKey,
+    Edit::MoveFromOption,
+    Edit::MoveFromMap,
+];
 
 /// Returns a fleet of the newer release. The hosts of a list or a set have one of so many `names`.
 fn random_fleet(rng: &mut fastrand::Rng, names: u32) -> newer_fleet::Fleet {
@@ -232,9 +288,11 @@ fn random_fleet(rng: &mut fastrand::Rng, names: u32) -> newer_fleet::Fleet {
     let mut host = |place: &str| Host {
         name: format!("{place}{}", rng.u32(..names)),
         role: role(rng),
+        ip: Some(Ipv6Addr::LOCALHOST),
         port: rng.u16(..3),
     };
     Fleet {
+        timeout: Timeout { millis: 5000 },
         roles,
         primary: Some(host("primary")),
         list: (0..3).map(|_| host("list")).collect(),
@@ -245,17 +303,53 @@ fn random_fleet(rng: &mut fastrand::Rng, names: u32) -> newer_fleet::Fleet {
     }
 }
 
+/// Returns `fleet` as JSON, in which some known values have another spelling.
+fn respelled(fleet: &impl Serialize, rng: &mut fastrand::Rng) -> String {
+    let mut json = serde_json::to_string(fleet).unwrap();
+    for (usual, other) in [
+        (r#""Voter""#, r#""Participant""#),
+        (r#""::1""#, r#""0:0:0:0:0:0:0:1""#),
+        (r#""format":2,"value":5000"#, r#""format":1,"value":5"#),
+    ] {
+        if rng.bool() {
+            json = json.replace(usual, other);
+        }
+    }
+    json
+}
+
+#[tokio::test]
+async fn other_spellings_cause_no_refusal() {
+    let mut rng = fastrand::Rng::with_seed(1);
+    let conn = MemoryConn::new();
+    let node = TypedNode::<newer_fleet::Fleet>::new(conn.clone(), "/n");
+    let mut table = Table::default();
+    for names in [u32::MAX, 3].repeat(5) {
+        let stored = random_fleet(&mut rng, names);
+        for edit in CERTAIN.into_iter().chain(DOUBTFUL) {
+            let json = respelled(&stored, &mut rng);
+            tree::put(&conn, "/n", &json, Mode::Persistent).await.unwrap();
+            let mut expected = stored.clone();
+            expected.edit(edit);
+            let written = node.update(|_| Ok(expected.clone())).await.map(drop);
+            let is_right = node.get().await.unwrap().value == expected;
+            let written = written.map_err(|err| err.to_string());
+            table.check((edit, json), (written, is_right), (Ok(()), true));
+        }
+    }
+}
+
 #[tokio::test]
 async fn an_older_release_that_moves_elements_is_right_or_refused() {
     let mut rng = fastrand::Rng::with_seed(1);
     let mut outcomes = BTreeMap::<_, u32>::new();
     let conn = MemoryConn::new();
     let older = TypedNode::<older_fleet::Fleet>::new(conn.clone(), "/n");
-    let newer = TypedNode::<newer_fleet::Fleet>::new(conn, "/n");
+    let newer = TypedNode::<newer_fleet::Fleet>::new(conn.clone(), "/n");
     for names in [u32::MAX, 3].repeat(25) {
         let stored = random_fleet(&mut rng, names);
         for edit in CERTAIN.into_iter().chain(DOUBTFUL) {
-            newer.set(&stored).await.unwrap();
+            tree::put(&conn, "/n", respelled(&stored, &mut rng), Mode::Persistent).await.unwrap();
             let mut expected = stored.clone();
             expected.edit(edit);
             let update = older.update(|fleet| {
@@ -265,11 +359,7 @@ async fn an_older_release_that_moves_elements_is_right_or_refused() {
             });
             let written = update.await.map(drop).map_err(|err| err.kind());
             let found = newer.get().await.unwrap().value;
-            // A replacement without unknown fields inherits the fields of its key.
             let mut inherited = expected.clone();
-            if edit == Edit::MoveOverOption && stored.list[0].port == 0 {
-                inherited.primary.as_mut().unwrap().port = stored.primary.as_ref().unwrap().port;
-            }
             // Equal elements keep their indexes, because the older release cannot see that they were exchanged.
             let [first, last] = [0, 2].map(|index| &stored.list[index]);
             if edit == Edit::Reverse && first.name == last.name && first.role == last.role {

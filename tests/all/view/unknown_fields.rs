@@ -35,10 +35,10 @@ struct Config {
     legacy: u32,
 }
 
-const REFUSED: Result<String, ErrorKind> = Err(ErrorKind::BadData);
+pub(super) const REFUSED: Result<String, ErrorKind> = Err(ErrorKind::BadData);
 
 /// Returns the data after `edit`, or the kind of error. `update` and `compare_and_set` must agree.
-async fn edited<T>(stored: &str, edit: impl Fn(&mut T)) -> Result<String, ErrorKind>
+pub(super) async fn edited<T>(stored: &str, edit: impl Fn(&mut T)) -> Result<String, ErrorKind>
 where
     T: Serialize + DeserializeOwned + PartialEq + Debug,
 {
@@ -210,9 +210,9 @@ async fn a_field_that_would_change_the_new_value_is_refused() {
 
 #[tokio::test]
 async fn unknown_fields_go_with_their_variant() {
-    let fail = |it: &mut Result<Host, Host>| *it = Err(host("a"));
+    let fail = |it: &mut Result<Host, Host>| *it = Err(host("b"));
     let result = edited(r#"{"Ok":{"name":"a","x":1}}"#, fail).await;
-    assert_eq!(result.unwrap(), r#"{"Err":{"name":"a"}}"#);
+    assert_eq!(result.unwrap(), r#"{"Err":{"name":"b"}}"#);
 }
 
 #[tokio::test]
