@@ -7,8 +7,7 @@ use zkcells::{Cells, Conn, ConnExt, ErrorKind, GlobalConn, MetaConn, Mode, Resul
 #[tokio::main]
 async fn main() -> Result<()> {
     let meta = MetaConn::new(Cells::from_env()?);
-    let copies = ["/zk/nyc/config", "/zk/sjc/config"].map(|path| (meta.clone(), path));
-    let conn = GlobalConn::new(meta, "/zk/global/config", copies)?;
+    let conn = GlobalConn::from_pattern(meta, "/zk/global/config", "/zk/*/config")?;
     let result = run(&conn, std::env::args().nth(1)).await;
     // This ends the sessions with all cells, also after an error.
     conn.close().await?;

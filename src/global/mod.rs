@@ -2,6 +2,8 @@
 
 mod compare;
 mod confirm;
+mod copies;
+mod fenced;
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,14 +12,19 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use self::confirm::TreeCopy;
+use self::copies::{Copies, MatchingCopies};
 use crate::cells::Cells;
-use crate::conn::{Conn, Pending};
+use crate::conn::meta::MetaConn;
+use crate::conn::{Call, Conn, Pending};
 use crate::mirror::nodes::MirrorPaths;
 use crate::model::{
-    Error, ErrorKind, IntoPath, MultiOp, MultiReply, Op, Reply, Request, Result, WriteOrder, ZkPath,
+    Error, ErrorKind, IntoPath, Multi, MultiOp, MultiReply, Op, Reply, Request, Result, WriteOrder,
+    ZkPath,
 };
+use crate::recipes::Grant;
 use crate::runtime::background::BACKGROUND;
 use crate::runtime::join::join_all;
+use crate::wildcard::IntoPattern;
 
 /// A connection to a subtree and to its copies on other ensembles, which [mirrors](crate::mirror) keep up to date.
 ///
@@ -27,6 +34,10 @@ use crate::runtime::join::join_all;
 ///
 /// **Reads of the subtree fail while the source is down**, because they never fall back to a copy. A site reads its copy
 /// by that copy's own path, such as `/zk/local/config` on a [`MetaConn`](crate::MetaConn). `examples/motd.rs` does that.
+///
+/// [`from_pattern`](Self::from_pattern) finds the copies in the cells of a `MetaConn`, and follows its reloads.
+/// [`multi_with`](Self::multi_with) is the fenced write of a lock holder. Clones share their state, so
+/// [`close`](Conn::close) closes all of them.
 ///
 /// A `GlobalConn` does not start the mirrors. Run `zk sync --follow`, or a [`Mirror`](crate::mirror::Mirror) with its
 /// own session and credentials, so that the application cannot write the copy.
@@ -63,7 +74,8 @@ use crate::runtime::join::join_all;
 ///
 /// - A call that writes nothing does not wait for the copies. An example is a `retry_change` whose node already has the
 ///   new value.
-/// - Run recipes and rollouts on the source's own connection, because they do not expect `NotReplicated`.
+/// - Run recipes and rollouts on the source's own connection, because they do not expect `NotReplicated`. A lock
+///   holder can still wait for the copies, with [`multi_with`](Self::multi_with).
 /// - Creates and sets of ephemeral nodes do not wait, even if the mirrors copy them. Deletes of ephemeral nodes do
 ///   wait.
 /// - A write to a node that a mirror excludes fails with `NotReplicated`, as for a skipped node, so write that node on
@@ -79,18 +91,18 @@ use crate::runtime::join::join_all;
 ///   way, give the mirrors the new address first, or they will confirm writes that they have not seen.
 ///
 /// Modelled on Vitess's `GlobalConn`.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct GlobalConn {
     source: Arc<dyn Conn>,
     top: ZkPath,
-    copies: Arc<[TreeCopy]>,
+    copies: Copies,
     compares_reads: bool,
     /// Fails the writes behind a lost write. `source` cannot do that alone: its replies are awaited in the background,
     /// so it does not know when the caller has seen the loss.
     order: WriteOrder,
     /// Lets `close` wait for the calls that consult the copies, each of which holds a receiver. It is `None` once the
     /// connection is closed.
-    open: Mutex<Option<watch::Sender<()>>>,
+    open: Arc<Mutex<Option<watch::Sender<()>>>>,
 }
 
 impl GlobalConn {
@@ -114,14 +126,59 @@ impl GlobalConn {
         let copies = copies.into_iter().map(|(conn, paths)| {
             TreeCopy::new(source.clone(), top.clone(), Arc::new(conn), paths, &all_copies)
         });
-        Ok(GlobalConn {
-            copies: copies.collect(),
+        let copies = Copies::Listed(copies.collect());
+        Ok(GlobalConn::with_copies(source, top, copies))
+    }
+
+    /// Returns a connection to the subtree `top` of `conn`, which has a copy in each cell that matches `copies`.
+    ///
+    /// The pattern is the target of `zk sync --follow`, such as `/zk/*/config`. Only the name of the cell can have
+    /// wildcards, and they never match the cell of `top`. No request is sent.
+    ///
+    /// Each write waits for the matching cells that are configured when it is sent. **So after a reload has added a
+    /// site, writes fail with `NotReplicated` until the mirror of that site runs.** A removed site is no longer awaited.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::mirror::{Mirror, MirrorOptions};
+    /// use zkcells::{Cells, ConnExt, GlobalConn, MetaConn, Mode};
+    /// let meta = MetaConn::new(Cells::builder().cell("global", "memory:").cell("nyc", "memory:").build()?);
+    /// meta.create("/zk/global/config", "", Mode::Persistent).await?;
+    /// // The mirror usually runs in another process, with credentials.
+    /// let options = MirrorOptions::default().with_credentials_optional();
+    /// let mirror = Mirror::start_with(meta.clone(), "/zk/global/config", meta.clone(), "/zk/nyc/config", options)?;
+    /// mirror.ready().await?;
+    ///
+    /// let conn = GlobalConn::from_pattern(meta, "/zk/global/config", "/zk/*/config")?;
+    /// conn.create("/zk/global/config/motd", "hello", Mode::Persistent).await?;
+    /// assert_eq!(conn.get("/zk/nyc/config/motd").await?.data, "hello");
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - `BadPath` and `BadPattern`, or `UnknownCell` if `top` is not below `/zk/<cell>`.
+    /// - `BadArguments` if the pattern matches no configured cell, has a wildcard below the cell, or ends at the cell.
+    /// - `BadArguments` if it spells out `local`, the cell of `top`, or a cell that is not configured.
+    pub fn from_pattern(
+        conn: MetaConn,
+        top: impl IntoPath,
+        copies: impl IntoPattern,
+    ) -> Result<Self> {
+        let top = top.into_path()?;
+        let copies = MatchingCopies::new(conn.clone(), top.clone(), copies.into_pattern()?)?;
+        Ok(GlobalConn::with_copies(Arc::new(conn), top, Copies::Matching(Arc::new(copies))))
+    }
+
+    fn with_copies(source: Arc<dyn Conn>, top: ZkPath, copies: Copies) -> Self {
+        GlobalConn {
             source,
             top,
+            copies,
             compares_reads: false,
             order: WriteOrder::default(),
-            open: Mutex::new(Some(watch::Sender::new(()))),
-        })
+            open: Arc::new(Mutex::new(Some(watch::Sender::new(())))),
+        }
     }
 
     /// Compares the data of each successful `get`, and the names of each `children`, with all copies.
@@ -139,6 +196,49 @@ impl GlobalConn {
         self
     }
 
+    /// Writes `ops` only while `grant` is held, as [`Grant::multi`] does, and then waits until each copy has them.
+    ///
+    /// Take the lock or run the election on the source's own connection, which you have given to this `GlobalConn`, and
+    /// in the source's cell. The servers decide the write before any copy is asked, so a loss of the grant during the
+    /// wait does not fail the call.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> zkcells::Result<()> {
+    /// use zkcells::mirror::{Mirror, MirrorOptions};
+    /// use zkcells::recipes::Lock;
+    /// use zkcells::{ConnExt, GlobalConn, MemoryConn, MemoryEnsemble, Multi, Version};
+    /// let source = MemoryEnsemble::from_json(r#"{"/shards/0": "db1"}"#)?.connect();
+    /// let site = MemoryConn::new();
+    /// let options = MirrorOptions::default().with_credentials_optional();
+    /// let mirror = Mirror::start_with(source.clone(), "/shards", site.clone(), "/shards", options)?;
+    /// mirror.ready().await?;
+    ///
+    /// let conn = GlobalConn::new(source.clone(), "/shards", [(site.clone(), "/shards")])?;
+    /// let guard = Lock::new(source, "/shards/0/lock").acquire().await?;
+    /// conn.multi_with(&guard, Multi::new().set("/shards/0", "db2", Version::Any)).await?;
+    /// assert_eq!(site.get("/shards/0").await?.data, "db2");
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - The errors of [`Grant::multi`], such as `Revoked` or `SessionExpired` if the grant is lost.
+    /// - `NotReplicated` if the source has the write, but a copy has not confirmed it. Do not repeat the write.
+    /// - `CrossCell` if the grant is in another cell, and `BadArguments` if it comes from another connection, or from a
+    ///   mount of this one. Nothing is written then.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the call is dropped after its first poll, the write may or may not be applied. The mirrors copy it if it is.
+    pub fn multi_with<'a>(
+        &'a self,
+        grant: &'a Grant,
+        ops: impl Into<Multi>,
+    ) -> Call<'a, Vec<MultiReply>> {
+        let ops = ops.into();
+        Call::new(move |deadline| fenced::multi(Arc::new(self.clone()), grant, ops, deadline))
+    }
+
     /// Sends `request` to the source, and consults the copies if it concerns them.
     fn send(&self, request: Request) -> Pending<Reply> {
         let Some(in_flight) = self.open.lock().as_ref().map(watch::Sender::subscribe) else {
@@ -149,12 +249,17 @@ impl GlobalConn {
         if !is_in_subtree || !(is_compared || request.op.is_write()) {
             return self.source.call(request);
         }
+        let copies = match self.copies.current() {
+            Ok(copies) => copies,
+            Err(err) => {
+                return Pending::ready(Err(err.with_op(request.op.name()).at(&request.path)));
+            }
+        };
         let reply = self.source.call(request.clone());
         let no_thread =
             if is_compared { ErrorKind::ConnectionLoss } else { ErrorKind::OutcomeUnknown };
         let no_thread = request.error(no_thread);
         let (mut responder, pending) = Pending::channel(|| no_thread);
-        let copies = self.copies.clone();
         // In the background, pipelined writes share a request to each mirror, however their caller awaits them.
         // Without a thread, the dropped responder gives the error.
         let _ = BACKGROUND.spawn(async move {
@@ -221,7 +326,9 @@ impl Conn for GlobalConn {
     fn close(&self) -> Pending<()> {
         let open = self.open.lock().take();
         let mut conns = vec![self.source.clone()];
-        conns.extend(self.copies.iter().map(|copy| copy.conn.clone()));
+        if let Copies::Listed(copies) = &self.copies {
+            conns.extend(copies.iter().map(|copy| copy.conn.clone()));
+        }
         let (responder, pending) = Pending::channel(|| Error::new("close", "", ErrorKind::Closed));
         // Without a thread, the dropped responder gives the error.
         let _ = BACKGROUND.spawn(async move {
@@ -237,8 +344,13 @@ impl Conn for GlobalConn {
 impl fmt::Display for GlobalConn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "global({}", self.source)?;
-        for copy in self.copies.iter() {
-            write!(f, ", {}", copy.conn)?;
+        match &self.copies {
+            Copies::Listed(copies) => {
+                for copy in copies.iter() {
+                    write!(f, ", {}", copy.conn)?;
+                }
+            }
+            Copies::Matching(copies) => write!(f, ", {}", copies.pattern)?,
         }
         f.write_str(")")
     }

@@ -3,6 +3,7 @@
 mod acls;
 mod contract;
 mod copying;
+mod global_cells;
 mod global_conn;
 mod ownership;
 mod revocation;
