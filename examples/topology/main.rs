@@ -1,10 +1,15 @@
 //! The topology layer of a sharded database such as Vitess, with metrics, a probe, reloads and a clean shutdown.
 //!
-//! Each process is one tablet. It registers in its site, runs its actions, and keeps the serving graphs current.
+//! Each process is one tablet. It registers in its site, and runs its actions. The elected tablet of a keyspace also
+//! keeps the serving graphs current.
+//!
+//! A reparent returns when each site has the new record, so each site needs a mirror. On real cells, run
+//! `zk sync --follow /zk/global/vt/keyspaces '/zk/*/vt/keyspaces'`. No other process can reach cells in memory, so for
+//! those, `--mirror` starts the mirrors in this process.
 //!
 //! ```sh
 //! ZK_CLIENT_CONFIG=examples/topology/zk_client.json ZK_CLIENT_LOCAL_CELL=nyc \
-//!     cargo run --example topology 100 127.0.0.1:8080
+//!     cargo run --example topology -- 100 127.0.0.1:8080 --mirror
 //! curl -X POST 127.0.0.1:8080/reparent    # makes this tablet the primary
 //! curl 127.0.0.1:8080/readyz 127.0.0.1:8080/metrics
 //! ```
@@ -13,6 +18,8 @@
 mod tests;
 mod topology;
 
+use std::future::pending;
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use axum::Router;
@@ -22,11 +29,16 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::RwLock;
-use topology::{SHARDS, Shard, TABLETS, Tablet};
+use topology::{COPIES, KEYSPACES, SHARDS, Shard, TABLETS, Tablet};
 use tracing::{Instrument as _, info, info_span, warn};
+use zkcells::mirror::{Mirror, MirrorOptions};
 use zkcells::recipes::TypedNode;
 use zkcells::view::{self, ViewOptions};
-use zkcells::{BoxError, CellName, CellState, Cells, Conn as _, MetaConn, Result, ZkPath};
+use zkcells::{
+    BoxError, CellName, CellState, Cells, Conn as _, GlobalConn, MetaConn, Result, ZkPath,
+};
+
+const KEYSPACE: &str = "commerce";
 
 /// Each reparent shares this, so that a shutdown can wait for them.
 static WORK: RwLock<()> = RwLock::const_new(());
@@ -36,13 +48,17 @@ async fn main() -> Result<(), BoxError> {
     tracing_subscriber::fmt().init();
     // Connections create their metrics once, so the recorder comes first.
     let metrics = PrometheusBuilder::new().install_recorder()?;
-    let args: Vec<String> = std::env::args().collect();
-    let [_, id, address] = &args[..] else { return Err("usage: topology ID ADDRESS".into()) };
+    let mut args: Vec<String> = std::env::args().collect();
+    let runs_mirrors = args.pop_if(|last| last == "--mirror").is_some();
+    let [_, id, address] = &args[..] else {
+        return Err("usage: topology ID ADDRESS [--mirror]".into());
+    };
     let mut sigterm = signal(SignalKind::terminate())?;
     let conn = MetaConn::new(Cells::from_env()?);
     if conn.cells().file().is_some() {
         conn.reload_when_changed(Duration::from_secs(5))?;
     }
+    let _mirrors = if runs_mirrors { start_mirrors(&conn).await? } else { Vec::new() };
     let result = tokio::select! {
         result = run(&conn, id, address, metrics) => result,
         _ = sigterm.recv() => Ok(()),
@@ -63,29 +79,47 @@ async fn run(
 ) -> Result<(), BoxError> {
     let listener = TcpListener::bind(address).await?;
     let address = listener.local_addr()?.to_string();
-    let shard = topology::create_shard(conn, "commerce", "0").await?;
+    let shard = topology::create_shard(conn, KEYSPACE, "0").await?;
     // Other sites read this path, so it names the cell, and not `local`.
     let tablet = Cells::path_of(&conn.cells().local()?).join("vt/tablets")?.join(id)?;
     let record = Tablet { shard: shard.clone(), address: address.clone() };
     TypedNode::new(conn.clone(), &tablet).set(&record).await?;
     info!(address, "listening");
-    let routes = routes(conn.clone(), shard, tablet.clone(), metrics.clone());
+    let global = GlobalConn::from_pattern(conn.clone(), KEYSPACES, COPIES)?;
+    let routes = routes(conn.clone(), global, shard, tablet.clone(), metrics.clone());
     tokio::select! {
         served = axum::serve(listener, routes) => served?,
         served = topology::serve_tablet(conn, &tablet, |action| info!(?action)) => served?,
-        rebuilt = keep_graphs_current(conn) => rebuilt?,
+        led = lead(conn, KEYSPACE) => led?,
         () = keep_up(metrics) => {}
     }
     Err("the tablet has stopped".into())
 }
 
-fn routes(conn: MetaConn, shard: ZkPath, tablet: ZkPath, metrics: PrometheusHandle) -> Router {
+/// Starts a mirror for each site that is configured now. They have no credentials, so anyone can write the copies.
+async fn start_mirrors(conn: &MetaConn) -> Result<Vec<Mirror>> {
+    zkcells::tree::ensure_path(conn, KEYSPACES).await?;
+    let options = MirrorOptions::default().with_credentials_optional();
+    let start = |site: ZkPath| {
+        let copy = format!("{site}/vt/keyspaces");
+        Mirror::start_with(conn.clone(), KEYSPACES, conn.clone(), copy, options.clone())
+    };
+    topology::sites(conn).into_iter().map(start).collect()
+}
+
+fn routes(
+    conn: MetaConn,
+    global: GlobalConn,
+    shard: ZkPath,
+    tablet: ZkPath,
+    metrics: PrometheusHandle,
+) -> Router {
     let probed = conn.clone();
     let reparent = async move || {
         // A client that hangs up must not cancel the work between its two writes.
         let work = async move {
             let _working = WORK.read().await;
-            topology::reparent(&conn, &shard, &tablet).await
+            topology::reparent(&conn, &global, &shard, &tablet).await
         };
         match tokio::spawn(work.instrument(info_span!("reparent"))).await {
             Ok(Ok(())) => (StatusCode::OK, "done\n".to_owned()),
@@ -106,6 +140,15 @@ fn readiness(conn: &MetaConn) -> (StatusCode, String) {
     let is_ready = is_up(&CellName::global()) && conn.cells().local().is_ok_and(|it| is_up(&it));
     let lines = states.iter().map(|(cell, state)| format!("{cell}: {state}\n"));
     (if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, lines.collect())
+}
+
+/// Keeps the serving graphs current whenever this tablet leads `keyspace`. Fails if that keyspace is deleted.
+async fn lead(conn: &MetaConn, keyspace: &str) -> Result<()> {
+    let task = async |_| {
+        keep_graphs_current(conn).await?;
+        Ok(ControlFlow::Break(()))
+    };
+    topology::election(conn, keyspace)?.run(pending(), task).await.map(drop)
 }
 
 /// Rebuilds the serving graphs after changes, and each minute, in case a slower rebuild has overwritten one.

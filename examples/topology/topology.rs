@@ -1,23 +1,26 @@
 //! The records of a sharded database, and the operations on them.
 //!
 //! ```text
-//! /zk/global/vt/keyspaces/<keyspace>                  Keyspace
+//! /zk/global/vt/keyspaces/<keyspace>                  Keyspace; below it, its election
 //! /zk/global/vt/keyspaces/<keyspace>/shards/<shard>   Shard; below it, its lock
+//! /zk/<site>/vt/keyspaces                             a mirror's copy of all keyspaces
 //! /zk/<site>/vt/tablets/<id>                          Tablet; below it, its PID node and its actions
 //! /zk/<site>/vt/serving                               ServingGraph
 //! ```
 //!
-//! Recipes create their missing ancestors, so each one is mounted on its record. It can then neither create a mistyped
-//! shard, nor revive a deleted tablet.
+//! By default, recipes create their missing ancestors. So the lock and the election require their parent, and the other
+//! recipes are mounted on their record. They can then neither create a mistyped shard, nor restore a deleted record.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use zkcells::recipes::{Lock, PidNode, Queue, TypedNode};
-use zkcells::{Cells, Failed, ZkPath, wildcard};
+use zkcells::recipes::{Election, Lock, PidNode, Queue, TypedNode};
+use zkcells::{Cells, Failed, GlobalConn, ZkPath, wildcard};
 use zkcells::{ConnExt as _, Error, ErrorKind, MetaConn, Mode, MountedConn, Multi, Result};
 
+pub(crate) const KEYSPACES: &str = "/zk/global/vt/keyspaces";
+pub(crate) const COPIES: &str = "/zk/*/vt/keyspaces";
 pub(crate) const SHARDS: &str = "/zk/global/vt/keyspaces/*/shards/*";
 pub(crate) const TABLETS: &str = "/zk/*/vt/tablets/*";
 
@@ -58,7 +61,7 @@ pub(crate) struct ServingGraph {
 
 /// Creates a shard and its keyspace, unless they exist. Returns the shard's record.
 pub(crate) async fn create_shard(conn: &MetaConn, keyspace: &str, shard: &str) -> Result<ZkPath> {
-    let keyspace = ZkPath::new("/zk/global/vt/keyspaces")?.join(keyspace)?;
+    let keyspace = ZkPath::new(KEYSPACES)?.join(keyspace)?;
     let shard = keyspace.join("shards")?.join(shard)?;
     TypedNode::<Keyspace>::new(conn.clone(), &keyspace)
         .update(|old| Ok(old.unwrap_or_default()))
@@ -89,24 +92,49 @@ pub(crate) async fn serve_tablet(
     }
 }
 
-/// Makes `tablet` the primary of `shard`.
-pub(crate) async fn reparent(conn: &MetaConn, shard: &ZkPath, tablet: &ZkPath) -> Result<()> {
-    let record = MountedConn::new(conn.clone(), shard);
-    let lock = Lock::new(record.clone(), "/lock").with_info(format!("reparent to {tablet}"));
+/// Returns the election among the tablets of `keyspace`. Its `run` fails once the keyspace is deleted.
+pub(crate) fn election(conn: &MetaConn, keyspace: &str) -> Result<Election> {
+    let path = ZkPath::new(KEYSPACES)?.join(keyspace)?.join("election")?;
+    Ok(Election::new(conn.clone(), path).with_required_parent())
+}
+
+/// Makes `tablet` the primary of `shard`, and returns when each site has that record. `global` must wrap `conn`.
+///
+/// After `NotReplicated`, the reparent has happened, but the sites in the error may still show the old primary.
+pub(crate) async fn reparent(
+    conn: &MetaConn,
+    global: &GlobalConn,
+    shard: &ZkPath,
+    tablet: &ZkPath,
+) -> Result<()> {
+    let lock = Lock::new(conn.clone(), shard.join("lock")?).with_required_parent();
+    let lock = lock.with_info(format!("reparent to {tablet}"));
     let guard = lock.acquire().within(Duration::from_secs(30)).await?;
     let work = guard.run(async |grant| {
         if TypedNode::<Tablet>::new(conn.clone(), tablet).get().await?.value.shard != *shard {
             let err = Error::new("reparent", tablet, ErrorKind::BadArguments);
             return Err(err.with_detail("it belongs to another shard"));
         }
-        let mut shard = TypedNode::<Shard>::new(record, "/").get().await?;
-        shard.value.primary = Some(tablet.clone());
+        let mut record = TypedNode::<Shard>::new(conn.clone(), shard).get().await?;
+        record.value.primary = Some(tablet.clone());
         // The servers apply this only while the lock is held. Fields of newer programs stay.
-        grant.multi(Multi::new().update_json("/", &shard)).await?;
+        let replicated =
+            match global.multi_with(grant, Multi::new().update_json(shard, &record)).await {
+                Err(err) if err.kind() != ErrorKind::NotReplicated => return Err(err),
+                // The write stays even if a site lacks it, so the tablet must learn of it.
+                written => written.map(drop),
+            };
         let actions = Queue::new(MountedConn::new(conn.clone(), tablet), "/actions");
-        actions.put_json(&Action::ReadShard).within(Duration::from_secs(30)).await
+        actions.put_json(&Action::ReadShard).within(Duration::from_secs(30)).await?;
+        replicated
     });
     work.await?
+}
+
+/// Returns the root of each configured site.
+pub(crate) fn sites(conn: &MetaConn) -> Vec<ZkPath> {
+    let sites = conn.cells().known().into_iter().filter(|cell| !cell.is_global());
+    sites.map(|cell| Cells::path_of(&cell)).collect()
 }
 
 /// Rebuilds the serving graph of each site. Returns the errors of what it has left out.
@@ -121,8 +149,7 @@ pub(crate) async fn rebuild(conn: &MetaConn) -> Result<Vec<Error>> {
     if let Some(global) = shards.failed.iter().find(is_unread) {
         return Err(global.error.clone());
     }
-    let sites = conn.cells().known().into_iter().filter(|cell| !cell.is_global());
-    let mut sites: Vec<ZkPath> = sites.map(|cell| Cells::path_of(&cell)).collect();
+    let mut sites = sites(conn);
     sites.retain(|site| !unread.clone().any(|failed| failed.prefix.is_in(site)));
 
     let failed = shards.failed.iter().chain(&tablets.failed);

@@ -33,7 +33,7 @@ async fn the_probe_and_the_real_exporter_name_a_cell_that_was_never_reached() {
     let cells = serde_json::json!({"nyc": nyc, "sjc": "127.0.0.1:1", "global": "memory:"});
     let mut command = Command::from(example("topology"));
     command.env("ZK_CLIENT_CONFIG_JSON", cells.to_string()).env("ZK_CLIENT_LOCAL_CELL", "nyc");
-    command.args(["1", "127.0.0.1:0"]).env("NO_COLOR", "1").stdout(Stdio::piped());
+    command.args(["1", "127.0.0.1:0", "--mirror"]).env("NO_COLOR", "1").stdout(Stdio::piped());
     let mut child =
         command.kill_on_drop(true).spawn().expect("build it before: cargo build --examples");
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
@@ -45,7 +45,8 @@ async fn the_probe_and_the_real_exporter_name_a_cell_that_was_never_reached() {
     };
     let shows = async |request, text| http(&address, request).await.contains(text);
     until("the probe", || shows("GET /readyz", "nyc: connected\nsjc: disconnected\n")).await;
-    until("the reparent", || shows("POST /reparent", "done")).await;
+    // The copies are sorted, so the one in `nyc` has the write.
+    until("the reparent", || shows("POST /reparent", "not on all copies: /zk/sjc/")).await;
     for series in [
         "zkcells_sessions_connected{cell=\"nyc\"} 1\n",
         "zkcells_sessions_disconnected{cell=\"sjc\"} 1\n",
