@@ -59,7 +59,7 @@ fn mark_and_merge<'a>(
     };
     match merge() {
         // Other spellings are kept if possible, but are not worth a refusal. Finding them takes a trial for each.
-        Err(Refusal::NoPlace(_)) if spellings::unmark(trials, stored, old)? => merge(),
+        Err(Refusal::NoPlace(_)) if spellings::unmark(trials, stored, old, new)? => merge(),
         merged => merged,
     }
 }

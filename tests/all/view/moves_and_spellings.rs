@@ -132,6 +132,10 @@ async fn a_migration_keeps_unknown_fields_and_newer_variants() {
     let stored = r#"{"format":1,"seconds":5,"role":"Witness","x":1}"#;
     let result = edited(stored, |job: &mut Job| job.millis += 1).await;
     assert_eq!(result.unwrap(), r#"{"format":2,"millis":5001,"role":"Witness","x":1}"#);
+    // Zero means the same in both formats, so only the new value shows that the format matters.
+    let stored = r#"{"format":1,"seconds":0,"role":"Witness"}"#;
+    let result = edited(stored, |job: &mut Job| job.millis += 1).await;
+    assert_eq!(result.unwrap(), r#"{"format":2,"millis":1,"role":"Witness"}"#);
 }
 
 #[tokio::test]
