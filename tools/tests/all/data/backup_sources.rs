@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use zkcells::conn::plumbing::{Op, Reply};
-use zkcells::{Cells, ErrorKind, Intercept, MemoryEnsemble, MetaConn, Pending, Stat, tree};
+use zkcells::{Cells, Intercept, MemoryEnsemble, MetaConn, Pending, Stat, tree};
 use zkcells_data::archive::{Cut, CutOptions};
 use zkcells_data::sources::{Consistency, Source as _, Subtree};
 use zkcells_server::Gateway;
@@ -188,16 +188,17 @@ fn each_cell_behind_a_gateway_has_its_own_zxid() {
     }
 }
 
-/// Returns the consistency of a cut of `/`, whose `/zk` has a blank stat. `exists` fails for the `hidden` paths.
-async fn cut_with_blank_zk(hidden: &'static [&str]) -> Consistency {
+/// Returns the consistency of a cut of `/`, whose `/zk` has a blank stat. The connection claims to have `cell_list`.
+async fn cut_with_blank_zk(cell_list: Option<&'static str>) -> Consistency {
     let ensemble = MemoryEnsemble::from_json(r#"{"/zk/a": "", "/zk/b": "", "/zz": ""}"#).unwrap();
     let conn = Intercept::new(Arc::new(ensemble.connect())).on(move |request| match request.op {
         Op::Exists(_) if request.path == "/zk" => {
             let stat = Stat { num_children: 2, ..Stat::default() };
             Some(Pending::ready(Ok(Reply::Exists(Some(stat), None))))
         }
-        Op::Exists(_) if hidden.contains(&request.path.as_str()) => {
-            Some(Pending::ready(Err(request.error(ErrorKind::BadPath))))
+        Op::Namespace => {
+            let cell_list = cell_list.map(|path| path.parse().unwrap());
+            Some(Pending::ready(Ok(Reply::Namespace { cell_list, local_cell: None })))
         }
         _ => None,
     });
@@ -207,13 +208,13 @@ async fn cut_with_blank_zk(hidden: &'static [&str]) -> Consistency {
 
 #[tokio::test]
 async fn a_real_node_with_a_blank_stat_is_no_list_of_cells() {
-    let found = cut_with_blank_zk(&[]).await;
+    let found = cut_with_blank_zk(None).await;
     assert!(matches!(&found, Consistency::At(zxids) if zxids[0].0 == "/"), "{found:?}");
 }
 
 #[tokio::test]
 async fn a_tree_with_unwatched_nodes_has_no_cut() {
-    let found = cut_with_blank_zk(&["/", "/zookeeper/quota"]).await;
+    let found = cut_with_blank_zk(Some("/zk")).await;
     assert!(matches!(found, Consistency::Inconsistent(_)), "{found:?}");
 }
 
