@@ -26,13 +26,16 @@ use crate::model::{Error, Hosts, IntoPath, Rebase, Reply, Request, Result, ZkPat
 /// Paths inside node data, and in the explanation of an error, are not changed. No path can reach a node outside the
 /// subtree. [`close`](Conn::close) closes the inner connection, also for its other users.
 ///
-/// Recipes create their missing ancestors, but never the mounted node. That is useful for a lock, queue or PID node
+/// Recipes create their missing ancestors, but never the mounted node. That is useful for a queue or a PID node
 /// that belongs to a record, such as a tablet. If you mount the record's node, the recipe cannot create a record whose
 /// path was mistyped, or bring back a deleted one.
 ///
 /// The mounted node must exist, or calls fail with [`NoCellRoot`](crate::ErrorKind::NoCellRoot). Create it with
-/// [`ensure_path`](crate::tree::ensure_path) on the inner connection. Below a mount of `/zk`
-/// itself, [views](crate::view) cannot follow a wildcard for the cell, and a search ends at the first cell that is down.
+/// [`ensure_path`](crate::tree::ensure_path) on the inner connection.
+///
+/// Views and caches find the cells below a mount of `/zk` itself, but searches, scans and bulk writes treat that mount as
+/// one ensemble. So a search ends at the first cell that is down, and a bulk write to two cells fails with `CrossCell`.
+/// [`failed_cells`](crate::Partial::failed_cells) names no cell there, so check [`failed`](crate::Partial::failed).
 #[derive(Clone, Debug)]
 #[doc(alias = "chroot")]
 #[doc(alias = "usingNamespace")]

@@ -27,6 +27,7 @@ mod queue_stories;
 mod queue_workers;
 mod queues;
 mod records;
+mod required_parents;
 mod retries;
 mod round_trips;
 mod runs;
