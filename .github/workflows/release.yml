@@ -1,4 +1,4 @@
-# For a tag such as v0.3.0: runs the tests, and drafts a GitHub release with the packages of tools/packaging/package.
+# For a tag such as v0.4.0: runs the tests, and drafts a GitHub release with the packages of tools/packaging/package.
 # It publishes nothing to crates.io, PyPI or npm.
 # This workflow has not run on GitHub yet. Only actionlint has checked it.
 name: Release

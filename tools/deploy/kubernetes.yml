@@ -76,7 +76,7 @@ spec:
               app.kubernetes.io/instance: mycell
       containers:
         - name: gateway
-          image: zkcells:0.3.0
+          image: zkcells:0.4.0
           args: [
             "gateway",
             "--log-format=json",
