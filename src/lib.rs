@@ -162,7 +162,20 @@ extern crate self as zkcells;
 pub mod telemetry;
 pub mod tree;
 pub mod view;
-/// What only programs that come from Vitess's package `go/zk` need.
+/// What only programs that come from Vitess's package `go/zk`, or run beside Vitess, need.
+///
+/// To share a lock with a current release, see [`Layout`](crate::recipes::Layout#locks-of-todays-vitess). The guide
+/// "Migrating from other tools" lists the differences of the command `zk`.
+///
+/// # Where the configuration differs
+///
+/// - The whole file is validated, so an empty or invalid address is an error even in a cell that you do not use. So is
+///   a key that is not a cell's name, such as `_comment`, and `global` beside `<cell>-global`.
+/// - No cell can be named `local`, as one is in Vitess's sample file. Give it another name and `"root": "/zk/local"`,
+///   and set `ZK_CLIENT_LOCAL_CELL` to that name. That variable cannot be `global`.
+/// - The local cell is the longest configured cell that the host name starts with, in whole words and numbers. If the
+///   host name has no dash, Vitess takes its first two characters. So the host `nydb12` is in the cell `ny` only for
+///   Vitess, and if `pa` and `pa1` are both cells, the host `pa1` is in `pa` for Vitess, but in `pa1` here.
 ///
 /// # Where the behaviour differs
 ///
@@ -172,7 +185,10 @@ pub mod view;
 ///   cleared, but `campaign` and `zk elect` do not. While the node has foreign data, no new leader is elected.
 /// - `wildcard::resolve` returns only nodes that exist. Vitess returns literal paths unchecked. Unreachable cells are
 ///   listed beside the result, which is an error only if no cell replies. `{a,b}` matches `a` or `b`, unless you use
-///   `wildcard::escape`.
+///   `wildcard::escape`. `**` and `[!` are errors.
+/// - `tree::walk` returns full paths, whereas `ChildrenRecursive` returns relative ones.
+/// - A `create` below `/zk/local` returns a path with `local`, not with the cell's name.
+/// - A `QueueLock` records the turn in the queue's node, so it refuses a node that has other data.
 /// - Cell names may contain `-`.
 /// - A trailing slash is `BadPath`, except in a sequential `create`.
 /// - The prefix is always `/zk`. `MountedConn` shows a cell without it.
@@ -184,6 +200,8 @@ pub mod view;
 pub mod vitess {
     pub use crate::cells::subprocess::Subprocess;
     pub use crate::model::{PERM_DIRECTORY, PERM_FILE, is_directory};
+    pub use crate::recipes::common::topo_owner::TopoOwner;
+    pub use crate::recipes::common::topo_paths::check_not_topo_lock;
 }
 pub mod wildcard;
 

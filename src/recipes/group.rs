@@ -30,6 +30,7 @@ use tokio::sync::watch;
 use super::common::Layout;
 use super::common::directory::GROUP_MARKER;
 use super::common::layouts::node_kind::PARTY_SUFFIX;
+use super::common::topo_paths::check_not_topo_lock;
 use super::pid_node::{PidGuard, PidNode};
 use super::semaphore::layout::Directory;
 use crate::conn::scoped::ScopedConn;
@@ -332,6 +333,7 @@ impl Group {
     async fn prepare(&self, member: &ZkPath) -> Result<()> {
         check_writable(&self.conn, member).await?;
         let dir = member.parent().unwrap_or_else(ZkPath::root);
+        check_not_topo_lock(&self.conn, &dir).await?;
         let Some(found) = if_exists(Directory::read(&self.conn, &dir).await)? else {
             return directory::make(&self.conn, &dir, GROUP_MARKER, &self.acl, Mode::Persistent)
                 .await;

@@ -74,7 +74,7 @@ impl Lock {
     /// |---|---|---|
     /// | `Native` | [the default name](crate::recipes::Layout#the-default-name) | this crate; Kazoo and Curator wait for it |
     /// | `Vitess` | `lock-0000000007` | Vitess's old `go/zk` |
-    /// | `VitessTopo` | `0000000007` | today's Vitess, at the child `locks` of a keyspace or a shard |
+    /// | `VitessTopo` | `0000000007` | [today's Vitess](Layout#locks-of-todays-vitess); the path must end in `locks` |
     /// | `Curator` | `_c_2f0c…-lock-0000000007` | `InterProcessMutex`, `LeaderSelector`, go-zookeeper |
     /// | `CuratorLatch` | `_c_2f0c…-latch-0000000007` | `LeaderLatch` |
     /// | `Kazoo` | `2f0c…__lock__0000000007` | its `Lock`, `WriteLock` and `Election` |
@@ -155,8 +155,9 @@ impl Lock {
     /// - `BadArguments` if an older contender needs a [layout](Self::with_layout), or if the path belongs to another
     ///   recipe: an `Election` in use, a `ShardLock`, a held `QueueLock`, or a [`Semaphore`](super::Semaphore) in any
     ///   layout, which includes Curator's `InterProcessSemaphoreMutex`.
+    /// - `BadArguments` if the path and the layout would miss or break a [lock of Vitess](Layout#locks-of-todays-vitess).
     /// - `NoNode` if a [required parent](Self::with_required_parent) is missing. With `Layout::VitessTopo`, the parent
-    ///   of `locks` is always required.
+    ///   of `locks` is required, except for a named lock of Vitess.
     ///
     /// # Cancel safety
     ///

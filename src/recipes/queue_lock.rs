@@ -39,6 +39,7 @@ use parking_lot::Mutex;
 
 use super::common::layouts::node_names::is_contender;
 use super::common::sequence_reset::used_up;
+use super::common::topo_paths::check_not_topo_lock;
 use super::common::{
     ContenderName, GrantRecord, Guard, Layout, LockMode, Token, Wait, WaitLimit, Waiter,
     foreign_data, retry_after_expiry, wait_for_session,
@@ -116,7 +117,8 @@ impl QueueLock {
     ///   session is alive.
     /// - `NoAuth` without the permission `WRITE` on the parent, and `SessionExpired`.
     /// - `BadData` if the parent has other data, which the record of the turn would overwrite, and `BadArguments` if
-    ///   the parent has contenders of a [`Lock`](super::Lock). In these two cases, a persistent node is not deleted.
+    ///   the parent has contenders of a [`Lock`](super::Lock) or is a [lock of Vitess](Layout#locks-of-todays-vitess).
+    ///   In these cases, a persistent node is not deleted.
     ///
     /// Once the node is found, unreachable servers do not end the wait.
     ///
@@ -310,6 +312,9 @@ fn belongs_to_other_session(waiter: &Waiter) -> bool {
 
 /// Waits for the grant.
 async fn wait_for_grant(waiter: &Waiter, dir: &ZkPath) -> Result<Token> {
+    while let Err(err) = check_not_topo_lock(&waiter.conn, dir).await {
+        waiter.pause_after(err).await?;
+    }
     let token = |stat: &Stat| Token::of(&waiter.session, LockMode::Exclusive, stat.mzxid);
     loop {
         match read_position(waiter, dir).await {

@@ -23,14 +23,14 @@ use futures::future::{OptionFuture, join};
 use parking_lot::Mutex;
 
 use super::blocking_call::WaitLimit;
-use super::directory::{self, TopoLocksRemoval};
+use super::directory;
 use super::guard::Guard;
 use super::json::Json;
 use super::layouts::judge::{Listing, OwnNode, Verdict, judge};
 use super::layouts::layout::Layout;
 use super::layouts::name_choice::NameChoice;
 use super::layouts::node_kind::{number_of, shard_lock_refusal};
-use super::layouts::node_names::{self, LockRole};
+use super::layouts::node_names::{self, ContenderName, LockRole};
 use super::layouts::recognition::{needs_stat, recognize};
 use super::layouts::rivals::find_rival;
 use super::layouts::unknown::{self, UnknownContender};
@@ -39,6 +39,9 @@ use super::read_nodes::if_readable;
 use super::retry::retry_after_expiry;
 use super::sequence_reset::{is_ordered, should_reset_early, try_reset, used_up, wait_for_numbers};
 use super::token::Token;
+use super::topo_directory::{self, TopoRemoval};
+use super::topo_owner::TopoOwner;
+use super::topo_paths::{check_not_topo_lock, root_of_named_lock, topo_lock_refusal};
 use super::waiter::{Waiter, Woken, wait_for_session};
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::scoped::ScopedConn;
@@ -51,9 +54,6 @@ use crate::runtime::backoff;
 
 /// How often to try to create this client's node, for example while other clients delete the directory.
 const MAX_CREATE_ATTEMPTS: u32 = 10;
-
-/// The name of the directory of a lock in zk2topo, the topology server of Vitess.
-const TOPO_LOCKS: &str = "locks";
 
 /// The directory of a lock, and the settings with which this client queues in it.
 #[derive(Clone, Debug)]
@@ -116,6 +116,30 @@ impl ContenderQueue {
         &self,
         limit: &WaitLimit,
     ) -> Result<(Guard, Option<LeaderRead>)> {
+        retry_after_expiry(limit, || self.check_path(limit)).await?;
+        self.acquire_unchecked(limit).await
+    }
+
+    /// Like [`acquire`](Self::acquire), for the mutex of a semaphore, which checks its own path.
+    pub(crate) async fn acquire_as_mutex(&self, limit: &WaitLimit) -> Result<Guard> {
+        Ok(self.acquire_unchecked(limit).await?.0)
+    }
+
+    /// Fails if this recipe would miss a lock of today's Vitess, or break it.
+    async fn check_path(&self, limit: &WaitLimit) -> Result<()> {
+        let path = self.rival_dir.as_ref().unwrap_or(&limit.path);
+        match (self.role, self.names.layout) {
+            // The default name sorts before Vitess's numbers, so Vitess waits for it.
+            (LockRole::Lock, Layout::Native) => Ok(()),
+            (LockRole::Lock, Layout::VitessTopo) => match topo_lock_refusal(path) {
+                Some(why) => Err(limit.error(ErrorKind::BadArguments).with_detail(why)),
+                None => Ok(()),
+            },
+            _ => check_not_topo_lock(&self.conn, path).await,
+        }
+    }
+
+    async fn acquire_unchecked(&self, limit: &WaitLimit) -> Result<(Guard, Option<LeaderRead>)> {
         if !limit.may_wait && self.is_taken(limit).await? {
             return Err(limit.set_timeout_error(limit.error(ErrorKind::Timeout)));
         }
@@ -164,7 +188,8 @@ impl ContenderQueue {
     /// Enters the queue, and waits until this client's node is first.
     async fn enter_and_wait(&self, limit: &WaitLimit) -> Result<(Guard, Option<LeaderRead>)> {
         let (waiter, listing, turn_reads) = self.enter(limit).await?;
-        Place { queue: self, waiter, early_lease: EarlyLease::default(), turn_reads }
+        let early_lease = EarlyLease::default();
+        Place { queue: self, waiter, early_lease, turn_reads, topo_removal: None }
             .wait_for_turn(listing)
             .await
     }
@@ -301,8 +326,11 @@ impl ContenderQueue {
         };
         if stays {
             self.make_dir(conn, dir).await
-        } else if self.is_topo_lock(dir) {
-            directory::make_topo_locks(conn, dir, &self.acl).await
+        } else if self.is_topo_lock() {
+            match root_of_named_lock(dir).filter(|_| !self.requires_parent) {
+                Some(root) => topo_directory::make_named(conn, &root, dir, &self.acl).await,
+                None => topo_directory::make(conn, dir, &self.acl).await,
+            }
         } else {
             let kind = match self.names.layout {
                 Layout::Native => DirectoryKind::DefaultLock,
@@ -327,11 +355,9 @@ impl ContenderQueue {
         if_exists(make(dir).await).map(drop)
     }
 
-    /// Whether `dir` is the lock of a keyspace or a shard of Vitess.
-    fn is_topo_lock(&self, dir: &ZkPath) -> bool {
-        self.names.layout == Layout::VitessTopo
-            && self.role == LockRole::Lock
-            && dir.name() == TOPO_LOCKS
+    /// Whether this is a lock of today's Vitess.
+    fn is_topo_lock(&self) -> bool {
+        self.names.layout == Layout::VitessTopo && self.role == LockRole::Lock
     }
 }
 
@@ -354,6 +380,7 @@ struct Place<'a> {
     early_lease: EarlyLease,
     /// Those of the latest listing, if it had any.
     turn_reads: TurnReads,
+    topo_removal: Option<Arc<TopoRemoval>>,
 }
 
 impl Place<'_> {
@@ -365,9 +392,8 @@ impl Place<'_> {
         let mut children = self.until_listed(listing).await?;
         self.remove_topo_directory_later(&children.stat);
         loop {
-            let contenders = children.names.iter().filter(|name| node_names::is_contender(name));
-            let first = contenders.min_by_key(|name| number_of(name)).cloned();
-            children = match self.verdict(children).await? {
+            let (verdict, first) = self.verdict(children).await?;
+            children = match verdict {
                 Verdict::Hold => {
                     self.refuse_rivals().await?;
                     let leader = self.turn_reads.leader.take();
@@ -386,8 +412,8 @@ impl Place<'_> {
         }
     }
 
-    /// Judges the listing `children`.
-    async fn verdict(&self, children: Children) -> Result<Verdict> {
+    /// Judges the listing `children`. Also returns the name of the first contender.
+    async fn verdict(&self, children: Children) -> Result<(Verdict, Option<String>)> {
         let Place { queue, waiter, .. } = self;
         let own = OwnNode::of(waiter, queue.names.layout, queue.role);
         let listing = recognize(waiter, own, children).await?;
@@ -395,7 +421,9 @@ impl Place<'_> {
         if !matches!(verdict, Verdict::Refuse(_) | Verdict::Missing) {
             queue.names.warn_if_mixed(&waiter.limit.path, &listing.names);
         }
-        Ok(verdict)
+        let contenders =
+            listing.names.into_iter().filter(|name| ContenderName::of_contender(name).is_some());
+        Ok((verdict, contenders.min_by_key(|name| number_of(name))))
     }
 
     /// Refuses if there is a rival. Waiting for it would not help, because the next rival does not wait for this node.
@@ -424,13 +452,10 @@ impl Place<'_> {
     /// Arranges to delete a directory of zk2topo after this node, unless its `stat` shows data or a changed ACL.
     fn remove_topo_directory_later(&mut self, stat: &Stat) {
         let waiter = &mut self.waiter;
-        let dir = &waiter.limit.path;
-        if self.queue.is_topo_lock(dir) && stat.data_length == 0 && stat.aversion == 0 {
-            let removal = TopoLocksRemoval {
-                conn: ScopedConn::for_cleanup(waiter.conn.clone()),
-                dir: dir.clone(),
-            };
-            waiter.own_node.set_cleanup(removal);
+        if self.queue.is_topo_lock() && stat.data_length == 0 && stat.aversion == 0 {
+            let removal = Arc::new(TopoRemoval::new(&waiter.conn, &waiter.limit.path));
+            waiter.own_node.set_cleanup(removal.clone());
+            self.topo_removal = Some(removal);
         }
     }
 
@@ -467,7 +492,7 @@ impl Place<'_> {
         let holder = first.map(|name| waiter.conn.get(dir.child(&name)).start());
         let what = async {
             let holder =
-                OptionFuture::from(holder).await.and_then(|node| Owner::parse(&node.ok()?.data));
+                OptionFuture::from(holder).await.and_then(|node| describe_owner(&node.ok()?.data));
             // Only the nearest contender is watched, so the first may have changed since.
             let when = if ahead == 1 { "" } else { "last seen " };
             let holder = holder.map(|owner| format!("; {when}held by {owner}")).unwrap_or_default();
@@ -491,13 +516,13 @@ impl Place<'_> {
 
     /// Turns the first place into a guard.
     async fn take_turn(self) -> Result<Guard> {
-        let Place { queue, mut waiter, early_lease, .. } = self;
+        let Place { queue, mut waiter, early_lease, topo_removal, .. } = self;
         let lease = match early_lease.into_valid() {
             Some(lease) => lease,
             None => waiter.lease().await?,
         };
         let token = Token::of(&waiter.session, queue.role.mode(), waiter.stat.czxid);
-        Ok(waiter.into_guard(lease, token))
+        Ok(waiter.into_guard(lease, token).with_topo_removal(topo_removal))
     }
 
     /// Records that the node is gone, and returns the reason.
@@ -524,6 +549,14 @@ impl EarlyLease {
 
     fn into_valid(self) -> Option<Lease> {
         self.0.filter(Lease::is_valid)
+    }
+}
+
+/// Describes the contender whose node has `data`, if this crate or Vitess has written it.
+fn describe_owner(data: &[u8]) -> Option<String> {
+    match Owner::parse(data) {
+        Some(owner) => Some(owner.to_string()),
+        None => TopoOwner::parse(data).map(|owner| owner.to_string()),
     }
 }
 

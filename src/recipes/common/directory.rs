@@ -11,9 +11,8 @@ use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt as _};
 use crate::model::{
     Acl, CreateOptions, DirectoryIntent, DirectoryKind, ErrorKind, LeaveWatch, Mode, Op, Position,
-    Request, Result, Stat, TemporaryDirectory, Version, ZkPath,
+    Request, Result, Stat, TemporaryDirectory, ZkPath,
 };
-use crate::runtime::background::Detached;
 use crate::tree;
 use crate::tree::ancestors::parent_options;
 
@@ -95,27 +94,6 @@ pub(super) async fn make_in_parent(
         }
         _ => err,
     })
-}
-
-/// Creates `dir`, the child `locks` of a keyspace or a shard of Vitess, but not that parent.
-///
-/// It is a container, because Vitess's `TryLock` fails while it exists, also after a crash.
-pub(super) async fn make_topo_locks(conn: &dyn Conn, dir: &ZkPath, acl: &[Acl]) -> Result<()> {
-    make_in_parent(conn, dir, acl, Mode::Container, "check the keyspace and the shard").await
-}
-
-/// Deletes the directory of [`make_topo_locks`] when dropped, if it is empty and its data was never set.
-#[derive(Debug)]
-pub(super) struct TopoLocksRemoval {
-    pub(super) conn: ScopedConn,
-    pub(super) dir: ZkPath,
-}
-
-impl Drop for TopoLocksRemoval {
-    fn drop(&mut self) {
-        // If the directory stays, the next contender to leave deletes it.
-        drop(Detached::new(self.conn.delete(&self.dir, Version::Exact(0)).start()));
-    }
 }
 
 /// Creates a directory with `send`, in this `mode` if the servers have it. It may exist already.

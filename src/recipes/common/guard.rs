@@ -5,6 +5,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use super::grant::{Grant, loss_error};
+use super::topo_directory::TopoRemoval;
 use super::work::run_held;
 use crate::conn::engine::owned_node::{OwnedNode, Removed};
 use crate::model::{Loss, Result};
@@ -47,6 +48,8 @@ pub struct Guard {
     own_node: OwnedNode,
     /// Whether `into_parts` has moved the node out, so that `drop` must not release it.
     is_moved_out: bool,
+    /// Shared with `own_node`, so that it cannot start before the node is deleted.
+    topo_removal: Option<Arc<TopoRemoval>>,
 }
 
 /// The result of a release.
@@ -66,7 +69,13 @@ pub enum Released {
 impl Guard {
     pub(crate) fn new(held: Grant, mut own_node: OwnedNode) -> Self {
         own_node.set_lease(&held.lease);
-        Guard { held: Arc::new(held), own_node, is_moved_out: false }
+        Guard { held: Arc::new(held), own_node, is_moved_out: false, topo_removal: None }
+    }
+
+    /// Makes `release` wait for `removal`, because the process may exit afterwards.
+    pub(super) fn with_topo_removal(mut self, removal: Option<Arc<TopoRemoval>>) -> Self {
+        self.topo_removal = removal;
+        self
     }
 
     /// The grant and this client's node, which now belong to the caller.
@@ -105,7 +114,7 @@ impl Guard {
         let until = self.valid_until();
         // All users of the lease see its end before the node is deleted.
         self.held.lease.release();
-        tokio::select! {
+        let released = tokio::select! {
             biased;
             removed = self.own_node.delete() => match removed {
                 Removed::Absent => Released::WasLost,
@@ -114,7 +123,15 @@ impl Guard {
                 Removed::WithSession => Released::WasLost,
             },
             () = sleep(until.remaining()) => Released::Unconfirmed,
+        };
+        if let Some(removal) = self.topo_removal.take().and_then(Arc::into_inner) {
+            tokio::select! {
+                biased;
+                () = removal.finish() => {}
+                () = sleep(until.remaining()) => {}
+            }
         }
+        released
     }
 
     /// Runs `work` while the guard is held, releases it, and returns the result of the work. The work is

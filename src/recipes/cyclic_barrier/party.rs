@@ -18,6 +18,7 @@ use crate::model::{
     CreateOptions, Error, ErrorKind, Mode, Multi, Node, Result, Session, Version, ZkPath, if_exists,
 };
 use crate::recipes::common::layouts::node_names;
+use crate::recipes::common::topo_paths::check_not_topo_lock;
 use crate::recipes::common::{
     Hint, Json, Owner, Wait, WaitLimit, is_bound_to_ended_session, session_for_writes, watched_read,
 };
@@ -124,6 +125,7 @@ impl Party {
             return Err(err.with_detail("expected at least one party"));
         }
         limit.wait_for_servers(&barrier.conn).await;
+        check_not_topo_lock(&barrier.conn, &limit.path).await?;
         let session = session_for_writes(&barrier.conn, &limit.path).await?;
         let conn = if barrier.tolerant {
             barrier.conn.clone()

@@ -31,6 +31,7 @@ use crate::model::{
     Multi, Node, Result, Session, Stat, Version, ZkPath,
 };
 use crate::recipes::common::layouts::node_names;
+use crate::recipes::common::topo_paths::check_not_topo_lock;
 use crate::recipes::common::{
     Hint, Json, LockMode, Owner, Token, Wait, WaitLimit, Waiter, directory, foreign_data,
     if_readable, recheck_interval, session_for_writes, watched_read, with_long_timeout,
@@ -83,6 +84,7 @@ impl DoubleBarrier {
         Wait::new(OP, &self.dir, async move |limit| {
             let own = this.own_path(&limit)?;
             limit.wait_for_servers(&this.conn).await;
+            check_not_topo_lock(&this.conn, &limit.path).await?;
             loop {
                 if let Some(inside) = Entrant::new(&this, &own, &limit).await?.enter().await? {
                     return Ok(inside);

@@ -171,7 +171,8 @@ async fn conflict(waiter: &Waiter, arrival: &Arrival, locks: &Locks) -> Result<O
     let mut names = listing.names;
     let is_own_locks = |name: &str| name == CURATOR_MUTEX && !matches!(locks, Locks::Foreign);
     names.retain(|name| !is_contender(name) && !is_own_locks(name));
-    let why = Layout::Native.conflict(&Directory { names, node: arrival.found.node.clone() });
+    let found = Directory { names, node: arrival.found.node.clone() };
+    let why = Layout::Native.conflict(&waiter.limit.path, &found);
     Ok(why.or_else(|| mutex_conflict(&waiter.limit.path, arrival, locks)))
 }
 

@@ -210,7 +210,7 @@ impl Semaphore {
     ) -> Result<Option<Directory>> {
         check_writable(conn, &wait.path).await?;
         let found = if_exists(Directory::read(conn, &wait.path).await)?;
-        match found.as_ref().and_then(|found| layout.conflict(found)) {
+        match found.as_ref().and_then(|found| layout.conflict(&wait.path, found)) {
             Some(why) => Err(wait.error(ErrorKind::BadArguments).with_detail(why)),
             None => Ok(found),
         }
@@ -222,7 +222,7 @@ impl Semaphore {
         let dir = layout.mutex_dir(&wait.path).ok_or_else(|| wait.error(ErrorKind::BadPath))?;
         let (queue, mutex_wait) = self.queue_in(dir, layout, wait);
         if wait.may_wait {
-            return queue.acquire(&mutex_wait).await;
+            return queue.acquire_as_mutex(&mutex_wait).await;
         }
         let leases = match layout {
             Layout::Curator => wait.path.child(CURATOR_LEASES),
@@ -234,7 +234,7 @@ impl Semaphore {
             // Each attempt has its own limit, because a timeout that is recorded in `wait` would end the whole call.
             let mut once = WaitLimit::none(wait.op, mutex_wait.path.clone());
             once.may_wait = false;
-            match queue.acquire(&once).await {
+            match queue.acquire_as_mutex(&once).await {
                 Err(_) if once.has_waited() => conflicts += 1,
                 acquired => return acquired,
             }

@@ -6,7 +6,9 @@ use crate::recipes::common::NodeKind::{self, SemaphoreChild};
 use crate::recipes::common::layouts::permits::LimitRecord;
 use crate::recipes::common::layouts::unknown::unknown_contenders;
 use crate::recipes::common::watched_read::{self, Hint};
-use crate::recipes::common::{GrantRecord, Json, KnownName, Layout, WaitLimit, directory};
+use crate::recipes::common::{
+    GrantRecord, Json, KnownName, Layout, WaitLimit, directory, topo_paths,
+};
 
 /// The layouts that a semaphore can have.
 const LAYOUTS: [Layout; 3] = [Layout::Native, Layout::Curator, Layout::Kazoo];
@@ -27,8 +29,11 @@ impl Layout {
         LAYOUTS.into_iter().find(|layout| layout.stored_limit(data).is_some())
     }
 
-    /// Explains why this layout cannot be used in the directory `found`.
-    pub(crate) fn conflict(self, found: &Directory) -> Option<String> {
+    /// Explains why this layout cannot be used in the directory that was `found` at `path`.
+    pub(crate) fn conflict(self, path: &ZkPath, found: &Directory) -> Option<String> {
+        if let Some(why) = topo_paths::semaphore_refusal(path, &found.names) {
+            return Some(why);
+        }
         // The child `locks` of the default layout would be taken for Curator's.
         let is_native = self != Layout::Native && LimitRecord::parse(&found.node.data).is_some();
         let Some(child) = SemaphoreChild.find_conflict(self, &found.names).filter(|_| !is_native)

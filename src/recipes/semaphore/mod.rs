@@ -31,7 +31,7 @@ use super::common::layouts::permits::LimitRecord;
 use super::common::watched_read::{self, Hint, any_due};
 use super::common::{
     ContenderQueue, Guard, Json, Layout, LockMode, LockRole, NodeKind, Owner, Token, Wait,
-    WaitLimit, Waiter, check_writable, directory, retry_after_expiry,
+    WaitLimit, Waiter, check_writable, directory, retry_after_expiry, topo_paths,
 };
 use crate::conn::change::retry_change;
 use crate::conn::scoped::ScopedConn;
@@ -94,7 +94,8 @@ use crate::tree::ancestors::parent_options;
 /// # Other recipes on the same path
 ///
 /// A semaphore refuses a path that a lock, an election or a semaphore with another [`Layout`] uses. The locks of
-/// this crate refuse a semaphore, but may not recognize an idle one of Curator or Kazoo.
+/// this crate refuse a semaphore, but may not recognize an idle one of Curator or Kazoo. A semaphore also refuses the
+/// keyspaces, shards and locks of [today's Vitess](Layout#locks-of-todays-vitess).
 ///
 /// In the default layout, other libraries behave as follows:
 ///
@@ -230,8 +231,18 @@ impl Semaphore {
         })
     }
 
+    /// Fails if `dir` belongs to a lock of today's Vitess, as far as that is known before its children are read.
+    async fn check_path(&self, dir: &ZkPath) -> Result<()> {
+        topo_paths::check_not_topo_lock(&self.queue.conn, dir).await?;
+        match topo_paths::semaphore_refusal(dir, &[]) {
+            Some(why) => Err(Error::new("", dir, ErrorKind::BadArguments).with_detail(why)),
+            None => Ok(()),
+        }
+    }
+
     /// Acquires in one session.
     async fn attempt(&self, wait: &WaitLimit, count: u32) -> Result<Guard> {
+        self.check_path(&wait.path).await?;
         let refusal = |why: String| wait.error(ErrorKind::BadArguments).with_detail(why);
         match (self.layout, count) {
             (_, 0) => Err(refusal("the number of permits must be at least 1".into())),
@@ -273,7 +284,7 @@ impl Semaphore {
     pub async fn limit(&self) -> Result<u32> {
         const OP: &str = "limit";
         let (dir, found) = self.read_directory(OP).await?;
-        if let Some(why) = found.as_ref().and_then(|found| self.layout.conflict(found)) {
+        if let Some(why) = found.as_ref().and_then(|found| self.layout.conflict(&dir, found)) {
             return Err(Error::new(OP, &dir, ErrorKind::BadArguments).with_detail(why));
         }
         let stored = found.and_then(|found| match self.layout {
@@ -303,6 +314,7 @@ impl Semaphore {
         const OP: &str = "set_limit";
         let dir = self.queue.dir.clone().map_err(|err| err.with_op(OP))?;
         check_writable(&self.queue.conn, &dir).await.map_err(|err| err.with_op(OP))?;
+        self.check_path(&dir).await.map_err(|err| err.with_op(OP))?;
         let (_, found) = self.read_directory(OP).await?;
         let refusal = |why| Error::new(OP, &dir, ErrorKind::BadArguments).with_detail(why);
         if self.layout != Layout::Native {
@@ -316,7 +328,7 @@ impl Semaphore {
         let is_in_use = found
             .as_ref()
             .is_some_and(|it| NodeKind::SemaphoreChild.is_among(self.layout, &it.names));
-        let conflict = found.as_ref().and_then(|found| self.layout.conflict(found));
+        let conflict = found.as_ref().and_then(|found| self.layout.conflict(&dir, found));
         // A foreign child must not block a change of the limit while the semaphore has contenders. Foreign data is
         // still refused below.
         if let Some(why) = conflict.filter(|_| !is_in_use) {

@@ -21,6 +21,7 @@ use crate::model::{
     Result, Stat, Version, ZkPath, if_exists,
 };
 use crate::recipes::common::layouts::node_kind::SHARD_GENERATION;
+use crate::recipes::common::topo_paths::check_not_topo_lock;
 use crate::recipes::common::{
     Hint, Json, LockMode, Owner, Token, WaitLimit, Waiter, directory, random_id, wait_for_session,
     watched_read,
@@ -36,6 +37,7 @@ const STAGGER: Duration = Duration::from_millis(10);
 impl ShardLock {
     /// Joins with a new node, and waits for a range.
     pub(super) async fn acquire_once(&self, limit: &WaitLimit) -> Result<ShardGuard> {
+        check_not_topo_lock(&self.conn, &limit.path).await?;
         let mut worker = self.join(limit).await?;
         worker.waiter.watch().await;
         let Publication { record, index, zxid } = loop {

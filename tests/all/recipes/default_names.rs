@@ -214,8 +214,13 @@ async fn a_missing_candidates_is_not_listed() {
 #[tokio::test(start_paused = true)]
 async fn a_chosen_layout_waits_for_the_default_name() {
     use Layout::{Curator, CuratorLatch, Kazoo, Vitess, VitessTopo, Zksync};
-    let locks = [Vitess, VitessTopo, Curator, CuratorLatch, Kazoo, Zksync].map(|it| ("lock", it));
-    let others = [("read", Curator), ("write", Zksync), ("election", CuratorLatch)];
+    let locks = [Vitess, Curator, CuratorLatch, Kazoo, Zksync].map(|it| ("lock", it));
+    let others = [
+        ("read", Curator),
+        ("write", Zksync),
+        ("election", CuratorLatch),
+        ("election", VitessTopo),
+    ];
     for first in ["lock", "election"] {
         for (recipe, layout) in locks.into_iter().chain(others) {
             let conn = MemoryConn::new();

@@ -485,7 +485,7 @@ async fn a_lock_of_zk2topo_creates_only_its_container() {
     let err = lock("/shrad/locks").acquire().await.unwrap_err();
     assert_eq!(err.kind(), ErrorKind::NoNode, "{err}");
     assert!(err.to_string().contains("/shrad") && !exists(&conn, "/shrad").await, "{err}");
-    // Vitess's `TryLock` fails while `locks` exists, so the servers must delete it after a crash.
+    // An empty `locks` would keep a deleted shard in Vitess's listings, so the servers must delete it after a crash.
     let crashed = conn.ensemble().connect();
     let lock = Lock::new(crashed.clone(), "/shard/locks").with_layout(Layout::VitessTopo);
     let _guard = lock.acquire().await.unwrap();

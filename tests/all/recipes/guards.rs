@@ -101,7 +101,7 @@ async fn locks_with_names_of_all_libraries_exclude_each_other(backend: Backend) 
         Layout::Zksync,
         Layout::VitessTopo,
     ];
-    let path = backend.at("lock");
+    let path = backend.at("locks");
     let conn = backend.conn().await;
     let other = backend.conn().await;
     for names in systems {

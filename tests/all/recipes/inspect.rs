@@ -8,7 +8,7 @@ use zkcells::recipes::{
 use zkcells::{Acl, ConnExt as _, ErrorKind, MemoryConn, Mode, Perms, Version, tree};
 use zkcells_testkit::{Spy, UntilStalled as _};
 
-const PATH: &str = "/app/recipe";
+const PATH: &str = "/app/locks";
 
 async fn found(conn: &MemoryConn) -> RecipeState {
     inspect(conn, PATH).await.unwrap().expect("a recipe")
@@ -29,6 +29,7 @@ fn holds(state: &LockState) -> Vec<bool> {
 async fn a_lock_has_its_holder_before_its_waiter() {
     for layout in [Layout::Native, Layout::VitessTopo, Layout::Curator, Layout::Kazoo] {
         let conn = MemoryConn::new();
+        zkcells::tree::ensure_path(&conn, "/app").await.unwrap();
         let lock = Lock::new(conn.clone(), PATH).with_layout(layout);
         let guard = lock.acquire().await.unwrap();
         let mut waiter = lock.acquire();

@@ -304,17 +304,17 @@ async fn a_lock_waits_for_a_holder_of_zk2topo() {
         assert_eq!(conn.get("/l").await.unwrap().data, "", "{recipe}");
     }
     let conn = Arc::new(MemoryConn::new());
-    let holder = foreign(&conn, "").await;
-    let lock = Lock::new(conn.clone(), "/l").with_layout(Layout::VitessTopo);
+    let holder = foreign(&conn, "locks/").await;
+    let lock = Lock::new(conn.clone(), "/l/locks").with_layout(Layout::VitessTopo);
     let mut waiter = lock.acquire();
     assert!((&mut waiter).until_stalled().is_none());
     conn.delete(&holder, Version::Any).await.unwrap();
     let guard = soon("the lock", waiter).await.unwrap();
     // A later contender of zk2topo sorts after it.
-    assert!(guard.path().name() < foreign(&conn, "").await.name());
+    assert!(guard.path().name() < foreign(&conn, "locks/").await.name());
 }
 
-/// In zk2topo the lowest name holds, and `TryLock` fails while the directory exists.
+/// In zk2topo the lowest name holds, and the last contender deletes the directory.
 #[tokio::test]
 async fn a_later_contender_of_zk2topo_waits_and_finds_no_directory_afterwards() {
     let conn = Arc::new(MemoryConn::new());

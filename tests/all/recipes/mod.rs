@@ -35,3 +35,4 @@ mod semaphore;
 mod semaphore_defaults;
 mod shard_lock;
 mod turns;
+mod vitess_topo;

@@ -16,6 +16,7 @@ use super::node_names::{
 };
 use super::unknown::UnknownContender;
 use crate::model::ZkPath;
+use crate::recipes::common::topo_paths::LOCKS;
 use crate::recipes::common::waiter::Waiter;
 
 /// The children of a queue's directory, with all that their names alone do not show.
@@ -93,7 +94,16 @@ pub(crate) fn refusal(own: OwnNode<'_>, listing: &Listing) -> Option<String> {
     // The advice for an unknown name would not be safe beside a known one.
     let oldest = older.max().map(|(_, name)| name);
     let name = oldest.or_else(|| Some(older_unknown(own, listing)?.path.name()))?;
-    Some(format!("{} is ahead, {}", listing.dir.child(name), advice(own.role, name)))
+    let is_topo =
+        ContenderName::of_contender(name).is_some_and(|it| it.names == Layout::VitessTopo);
+    // No lock can have that layout in this directory.
+    let advice = if is_topo && listing.dir.name() != LOCKS {
+        "and is named like a candidate of Vitess; use an election with the vitess-topo layout, or choose another path"
+            .into()
+    } else {
+        advice(own.role, name)
+    };
+    Some(format!("{} is ahead, {advice}", listing.dir.child(name)))
 }
 
 /// Returns the number of the contender `name`, if that name is known, and not the default name of the recipe of `role`.
