@@ -237,9 +237,17 @@ fn display_key(key: &str) -> String {
 fn check_name(name: &str) -> Result<CellName, String> {
     let site = name.strip_suffix("-global").unwrap_or(name);
     if site == "local" {
-        return Err(format!(
+        let mut why = format!(
             "local is not a cell; use the cell's own name, and set the local cell with {LOCAL_CELL_VARIABLE}"
-        ));
+        );
+        // Vitess's sample file has this key, and its servers then store the path `/zk/local`.
+        if name == site {
+            why += &format!(
+                "; if Vitess has stored the nodes in /zk/local, write \"main\": {{\"addrs\": \"host:port\", \
+                 \"root\": \"/zk/local\"}}, and set {LOCAL_CELL_VARIABLE}=main"
+            );
+        }
+        return Err(why);
     }
     if site == "global" && site != name {
         return Err("global is not a site; expected \"<cell>-global\"".into());

@@ -4,6 +4,9 @@ use std::path::Path;
 
 use super::*;
 
+const VITESS_HINT: &str = "; if Vitess has stored the nodes in /zk/local, write \"main\": {\"addrs\": \"host:port\", \
+    \"root\": \"/zk/local\"}, and set ZK_CLIENT_LOCAL_CELL=main";
+
 /// Returns the error for the configuration `text`, after `config (text): bad configuration: `.
 fn message(text: &str) -> String {
     let environment = Environment::fake("nyc-1", &[("PLAIN", "geheim")]);
@@ -47,12 +50,13 @@ fn bad_keys_are_errors() {
         message(r#"{"a\nb": "a:1"}"#),
         format!("key \"a\\nb\": a cell's name has a-z, 0-9, - and _ only; {expected}")
     );
-    for key in ["local", "local:_zkocc", "local-global"] {
+    for (key, hint) in [("local", VITESS_HINT), ("local:_zkocc", VITESS_HINT), ("local-global", "")]
+    {
         assert_eq!(
             message(&format!("{{\"{key}\": \"a:1\"}}")),
             format!(
                 "key \"{key}\": local is not a cell; use the cell's own name, and set the local \
-                 cell with ZK_CLIENT_LOCAL_CELL"
+                 cell with ZK_CLIENT_LOCAL_CELL{hint}"
             )
         );
     }
@@ -292,8 +296,10 @@ fn bad_settings_fail_the_build() {
     );
     assert_eq!(
         line(Cells::builder().cell("local", "a")),
-        "config: bad configuration: key \"local\": local is not a cell; use the cell's own name, \
-         and set the local cell with ZK_CLIENT_LOCAL_CELL"
+        format!(
+            "config: bad configuration: key \"local\": local is not a cell; use the cell's own name, \
+             and set the local cell with ZK_CLIENT_LOCAL_CELL{VITESS_HINT}"
+        )
     );
 }
 
