@@ -6,7 +6,7 @@ use FormatPaths::{Anywhere, Below, Named};
 use bytes::Buf as _;
 use zkcells::ZkPath;
 
-use super::protobuf::Type::{Enum, Hex, Message, Number, Text};
+use super::protobuf::Type::{Enum, Float, Hex, Message, Number, Text};
 use super::protobuf::{Fields, Type};
 use super::{Compression, java, protobuf};
 
@@ -43,7 +43,12 @@ const FORMATS: &[(&str, FormatPaths, Decoder)] = &[
     ("vitess", Named(&["ShardReplication"]), |data| protobuf::text(data, REPLICATION)),
     ("vitess", Named(&["SrvKeyspace"]), |data| protobuf::text(data, SRV_KEYSPACE)),
     ("vitess", Named(&["Tablet"]), |data| protobuf::text(data, TABLET)),
-    ("vitess", Named(&["VSchema", "SrvVSchema", "RoutingRules"]), |data| protobuf::text(data, &[])),
+    ("vitess", Named(&["VSchema"]), |data| protobuf::text(data, VSCHEMA)),
+    ("vitess", Named(&["SrvVSchema"]), |data| protobuf::text(data, SRV_VSCHEMA)),
+    ("vitess", Named(&["RoutingRules"]), |data| protobuf::text(data, ROUTING_RULES)),
+    ("vitess", Named(&["ShardRoutingRules"]), |data| protobuf::text(data, SHARD_RULES)),
+    ("vitess", Named(&["MirrorRules"]), |data| protobuf::text(data, MIRROR_RULES)),
+    ("vitess", Below("/routing_rules/keyspace/"), |data| protobuf::text(data, KEYSPACE_RULES)),
     ("pulsar", Below("/managed-ledgers/"), pulsar),
     ("bookkeeper", Anywhere, bookkeeper),
 ];
@@ -59,6 +64,8 @@ const HDFS: Fields = &[
 ];
 const YARN: Fields = &[(1, "cluster", Text), (2, "resource_manager", Text)];
 
+const BOOL: Type = Enum(&["false", "true"]);
+const TEXT_ENTRY: Type = Message(&[(1, "key", Text), (2, "value", Text)]);
 const ALIAS: Type = Message(&[(1, "cell", Text), (2, "uid", Number)]);
 const KEY_RANGE: Type = Message(&[(1, "start", Hex), (2, "end", Hex)]);
 const TIME: Type = Message(&[(1, "seconds", Number), (2, "nanoseconds", Number)]);
@@ -74,12 +81,28 @@ const TABLET_TYPE: Type = Enum(&[
     "DRAINED",
 ]);
 const CELL_INFO: Fields = &[(1, "server_address", Text), (2, "root", Text)];
+const THROTTLED_APP: Type = Message(&[
+    (1, "name", Text),
+    (2, "ratio", Float),
+    (3, "expires_at", TIME),
+    (4, "exempt", BOOL),
+]);
+const METRIC_NAMES: Type = Message(&[(1, "names", Text)]);
+const THROTTLER: Fields = &[
+    (1, "enabled", BOOL),
+    (2, "threshold", Float),
+    (3, "custom_query", Text),
+    (4, "check_as_check_self", BOOL),
+    (5, "throttled_apps", Message(&[(1, "key", Text), (2, "value", THROTTLED_APP)])),
+    (6, "app_checked_metrics", Message(&[(1, "key", Text), (2, "value", METRIC_NAMES)])),
+    (7, "metric_thresholds", Message(&[(1, "key", Text), (2, "value", Float)])),
+];
 const KEYSPACE: Fields = &[
     (5, "keyspace_type", Enum(&["NORMAL", "SNAPSHOT"])),
     (6, "base_keyspace", Text),
     (7, "snapshot_time", TIME),
     (8, "durability_policy", Text),
-    (9, "throttler_config", Message(&[])),
+    (9, "throttler_config", Message(THROTTLER)),
     (10, "sidecar_db_name", Text),
 ];
 const SHARD: Fields = &[
@@ -87,7 +110,7 @@ const SHARD: Fields = &[
     (2, "key_range", KEY_RANGE),
     (4, "source_shards", Message(&[(1, "uid", Number), (2, "keyspace", Text), (3, "shard", Text)])),
     (6, "tablet_controls", Message(&[(1, "tablet_type", TABLET_TYPE), (4, "denied_tables", Text)])),
-    (7, "is_primary_serving", Enum(&["false", "true"])),
+    (7, "is_primary_serving", BOOL),
     (8, "primary_term_start_time", TIME),
 ];
 const REPLICATION: Fields = &[(1, "nodes", Message(&[(1, "tablet_alias", ALIAS)]))];
@@ -96,7 +119,7 @@ const PARTITION: Fields = &[
     (2, "shard_references", Message(&[(1, "name", Text), (2, "key_range", KEY_RANGE)])),
 ];
 const SRV_KEYSPACE: Fields =
-    &[(1, "partitions", Message(PARTITION)), (6, "throttler_config", Message(&[]))];
+    &[(1, "partitions", Message(PARTITION)), (6, "throttler_config", Message(THROTTLER))];
 const TABLET: Fields = &[
     (1, "alias", ALIAS),
     (2, "hostname", Text),
@@ -106,12 +129,61 @@ const TABLET: Fields = &[
     (7, "key_range", KEY_RANGE),
     (8, "type", TABLET_TYPE),
     (9, "db_name_override", Text),
-    (10, "tags", Message(&[(1, "key", Text), (2, "value", Text)])),
+    (10, "tags", TEXT_ENTRY),
     (12, "mysql_hostname", Text),
     (13, "mysql_port", Number),
     (14, "primary_term_start_time", TIME),
     (16, "default_conn_collation", Number),
     (17, "tablet_start_time", TIME),
+];
+const VINDEX: Fields = &[(1, "type", Text), (2, "params", TEXT_ENTRY), (3, "owner", Text)];
+const COLUMN: Fields = &[
+    (1, "name", Text),
+    (2, "type", Number),
+    (3, "invisible", BOOL),
+    (4, "default", Text),
+    (5, "collation_name", Text),
+    (6, "size", Number),
+    (7, "scale", Number),
+    (8, "nullable", BOOL),
+    (9, "values", Text),
+];
+const COLUMN_VINDEX: Fields = &[(1, "column", Text), (2, "name", Text), (3, "columns", Text)];
+const TABLE: Fields = &[
+    (1, "type", Text),
+    (2, "column_vindexes", Message(COLUMN_VINDEX)),
+    (3, "auto_increment", Message(&[(1, "column", Text), (2, "sequence", Text)])),
+    (4, "columns", Message(COLUMN)),
+    (5, "pinned", Text),
+    (6, "column_list_authoritative", BOOL),
+    (7, "source", Text),
+];
+const TENANTS: Fields = &[(1, "tenant_id_column_name", Text), (2, "tenant_id_column_type", Number)];
+const VSCHEMA: Fields = &[
+    (1, "sharded", BOOL),
+    (2, "vindexes", Message(&[(1, "key", Text), (2, "value", Message(VINDEX))])),
+    (3, "tables", Message(&[(1, "key", Text), (2, "value", Message(TABLE))])),
+    (4, "require_explicit_routing", BOOL),
+    (5, "foreign_key_mode", Enum(&["unspecified", "disallow", "unmanaged", "managed"])),
+    (6, "multi_tenant_spec", Message(TENANTS)),
+    (7, "prevent_cross_keyspace_reads", BOOL),
+];
+const ROUTING_RULES: Fields =
+    &[(1, "rules", Message(&[(1, "from_table", Text), (2, "to_tables", Text)]))];
+const SHARD_RULE: Fields =
+    &[(1, "from_keyspace", Text), (2, "to_keyspace", Text), (3, "shard", Text)];
+const SHARD_RULES: Fields = &[(1, "rules", Message(SHARD_RULE))];
+const KEYSPACE_RULES: Fields =
+    &[(1, "rules", Message(&[(1, "from_keyspace", Text), (2, "to_keyspace", Text)]))];
+const MIRROR_RULE: Fields =
+    &[(1, "from_table", Text), (2, "to_table", Text), (3, "percent", Float)];
+const MIRROR_RULES: Fields = &[(1, "rules", Message(MIRROR_RULE))];
+const SRV_VSCHEMA: Fields = &[
+    (1, "keyspaces", Message(&[(1, "key", Text), (2, "value", Message(VSCHEMA))])),
+    (2, "routing_rules", Message(ROUTING_RULES)),
+    (3, "shard_routing_rules", Message(SHARD_RULES)),
+    (4, "keyspace_routing_rules", Message(KEYSPACE_RULES)),
+    (5, "mirror_rules", Message(MIRROR_RULES)),
 ];
 
 const LEDGER: Fields =

@@ -179,7 +179,7 @@ mod tests {
     #[test]
     fn deep_messages_are_shown_as_bytes() {
         let nest = |inner: Vec<u8>, _| [vec![0x0a, inner.len() as u8], inner].concat();
-        assert!(shown("/VSchema", &(0..60).fold(vec![8, 1], nest)).contains("1: <0a "));
+        assert!(shown("/CellsAlias", &(0..60).fold(vec![8, 1], nest)).contains("1: <0a "));
     }
 
     #[test]

@@ -22,6 +22,8 @@ pub(super) type Fields = &'static [(u64, &'static str, Type)];
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Type {
     Number,
+    /// A `float` or a `double`.
+    Float,
     Text,
     Hex,
     /// The names of the values, indexed by their number.
@@ -62,6 +64,10 @@ fn write(text: &mut String, mut data: &[u8], fields: Fields, depth: usize) -> Op
             (Type::Number, FieldValue::Varint(number)) => {
                 format!("{name}: {}", number.cast_signed())
             }
+            (Type::Float, FieldValue::Fixed(bytes)) => match bytes.try_into() {
+                Ok(float) => format!("{name}: {}", f32::from_le_bytes(float)),
+                Err(_) => format!("{name}: {}", f64::from_le_bytes(bytes.try_into().ok()?)),
+            },
             (Type::Enum(names), FieldValue::Varint(number)) => {
                 match usize::try_from(number).ok().and_then(|index| names.get(index)) {
                     Some(value) => format!("{name}: {value}"),
