@@ -119,3 +119,20 @@ fn who_searches_subtrees_and_does_not_guess() {
     ];
     check("who", "", &nodes);
 }
+
+#[test]
+fn a_holder_of_vitess_is_shown_with_its_host_and_action() {
+    let holder = r#"{
+  "Action": "PlannedReparentShard",
+  "HostName": "vtctld-1",
+  "UserName": "vitess",
+  "Time": "2027-01-10T11:00:00Z",
+  "Options": {},
+  "Status": "Running"
+}"#;
+    let nodes = [
+        (None, "/keyspaces/commerce/Keyspace", ""),
+        (ONE, "/keyspaces/commerce/locks/0000000000", holder),
+    ];
+    check("vitess", "", &nodes);
+}

@@ -59,7 +59,7 @@ macro_rules! transcripts {
 
 transcripts! {
     access acl barrier cat cells completion configuration cp dead_cell doctor existing json lock logs ls names offline refusals rm search serve set shards
-    stat touch usage wait watch who
+    stat touch usage vitess wait watch who
 }
 
 /// A cell `dead` that accepts connections and never responds.

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use zkcells::internal::if_exists;
 use zkcells::recipes::{Grant, Guard, Layout, Lock, Owner};
-use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Mode, Multi, Version, ZkPath};
+use zkcells::{Conn, ConnExt as _, Error, ErrorKind, Mode, Multi, Version, ZkPath, vitess};
 use zkcells_data::inspect::who::LAST_RUN;
 
 use super::guarded;
@@ -160,14 +160,16 @@ pub(crate) fn check_layout(path: &ZkPath, layout: Layout) -> Result<(), Error> {
     Err(Error::new("", path, ErrorKind::BadArguments).with_detail(why))
 }
 
+/// Fails if the record would block a present contender, or Vitess.
 async fn check_contenders(conn: &Arc<dyn Conn>, path: &ZkPath) -> Result<(), Error> {
+    vitess::check_not_topo_lock(&**conn, path).await?;
     for contender in Lock::new(conn.clone(), path).contenders().await? {
         check_layout(path, contender.layout.unwrap_or_default())?;
     }
     Ok(())
 }
 
-/// Completes only if the record would block a present contender. An outage is left for the lock to report.
+/// Completes only if the record would block other clients. An outage is left for the lock to report.
 async fn layout_conflict(conn: &Arc<dyn Conn>, path: &ZkPath) -> Error {
     match check_contenders(conn, path).await {
         Err(err) if err.kind() == ErrorKind::BadArguments => err,

@@ -36,7 +36,8 @@ them: it fails if one of their candidates, or a `zk lock`, is ahead in the queue
 candidate, the error says which --names to use.
 
 With --names vitess, the candidates are in PATH/candidates, where other libraries do
-not look. With any other --names, there is no PATH/leader.")]
+not look. With any other --names, there is no PATH/leader. Current versions of Vitess
+need --names vitess-topo, which cannot be combined with --info.")]
 pub(crate) struct ElectArgs {
     #[command(flatten)]
     run: RunArgs,
@@ -57,6 +58,11 @@ pub(super) async fn run(context: &mut Context, args: ElectArgs) -> Result<(), St
     let ElectArgs { run, mut timeout, info, names, new_acl } = args;
     let path = target::literal(&run.path)?;
     let layout = names.unwrap_or_default();
+    if layout == Layout::VitessTopo && info.is_some() {
+        let why = "--info cannot be published with --names vitess-topo, because zk needs the node's data to \
+                   recognize its own node; leave out --info";
+        return Err(Stop::usage("", why));
+    }
     let conn = new_acl.wait_for_conn_below(context, &path, &mut timeout).await?;
     let mut election = Election::new(conn, &path).with_layout(layout);
     // The layouts of other libraries have no node `leader`.

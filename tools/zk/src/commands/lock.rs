@@ -63,8 +63,9 @@ library are then guaranteed to wait for zk.
   Curator  for its read-write lock, also pass --write or --shared
   Kazoo    always pass --names kazoo, which also keeps the directory that Kazoo needs. If
            zk uses --shared, Kazoo must use WriteLock, because its Lock ignores readers
-  Vitess   current versions need --names vitess-topo, and a PATH that ends in /locks and
-           whose parent exists
+  Vitess   current versions need --names vitess-topo, and the child `locks` of a keyspace,
+           a shard or a named lock as PATH. On that child, zk refuses other --names,
+           --shared, --write, --permits and --once-per
 Without --names, the locks and elections of Kazoo and Curator wait for zk, but their
 semaphores, such as InterProcessSemaphoreMutex, do not. If one of those locks or elections,
 or any other ephemeral child whose name ends in ten digits, is ahead in the queue, zk fails

@@ -5,6 +5,7 @@ use futures::stream::StreamExt as _;
 use zkcells::recipes::{
     BarrierParty, BarrierState, Contender, Layout, LockMode, Owner, SemaphoreState,
 };
+use zkcells::vitess::TopoOwner;
 use zkcells::{ScopedConn, ZkPath};
 use zkcells_change::plans::one_line;
 use zkcells_data::inspect::item::{Item, session};
@@ -44,7 +45,8 @@ Unreadable subtrees are reported on stderr, and the exit code is 3.
 Holders come first, then waiters in queue order. Columns: state, host, process,
 creation time (by the server's clock), fencing token, library, node, and the
 client's info, if any client has published some. If the host is unknown, its
-column shows the node's data or session instead.
+column shows the node's data or session instead. For a lock of current Vitess
+versions, the info is the action.
 
 A semaphore's limit is shown as \"at most\" the stored limit if clients may use a lower
 one of their own; see --permits in zk lock --help.
@@ -143,7 +145,7 @@ impl Show for ContenderList {
             out.line("an election with these candidates")?;
         }
         let rows: Vec<_> =
-            self.contenders.iter().map(|one| (row(self, one), one.owner.clone())).collect();
+            self.contenders.iter().map(|one| (row(self, one), info_of(one))).collect();
         let header = ["STATE", "HOST", "PID", "SINCE", "TOKEN", "LIBRARY", "NODE"];
         table_with_info(out, &header, rows)?;
         if self.is_election && self.contenders.iter().any(|one| one.holds && one.data.is_empty()) {
@@ -168,7 +170,9 @@ fn row(list: &ContenderList, contender: &Contender) -> Vec<String> {
     let mode = if contender.mode == LockMode::Shared { " shared" } else { "" };
     let is_ephemeral = contender.stat.is_ephemeral();
     let [mut host, pid] = owner_columns(contender.owner.as_ref());
-    if contender.owner.is_none() {
+    if let Some(vitess) = TopoOwner::parse(&contender.data) {
+        host = short_text(&vitess.hostname);
+    } else if contender.owner.is_none() {
         host = if contender.data.is_empty() && is_ephemeral {
             format!("session {}", session(&contender.stat))
         } else {
@@ -187,6 +191,14 @@ fn row(list: &ContenderList, contender: &Contender) -> Vec<String> {
     // A persistent contender, such as one created by hand, blocks the queue until it is deleted.
     row.extend((!is_ephemeral).then(|| "no session".to_owned()));
     row
+}
+
+/// Returns the info that `contender` has published. For Vitess, that is its action.
+fn info_of(contender: &Contender) -> Option<String> {
+    match &contender.owner {
+        Some(owner) => owner.info.clone(),
+        None => TopoOwner::parse(&contender.data).map(|owner| owner.action),
+    }
 }
 
 impl Show for SemaphoreState {
@@ -213,21 +225,21 @@ impl Show for SemaphoreState {
             let state = if one.holds { "holds" } else { "waits" };
             let since = since(&one.node.stat);
             let name = display_name(one.path.name());
-            (vec![state.to_owned(), one.permits.to_string(), host, pid, since, name], owner)
+            let info = owner.and_then(|owner| owner.info);
+            (vec![state.to_owned(), one.permits.to_string(), host, pid, since, name], info)
         });
         let header = ["STATE", "PERMITS", "HOST", "PID", "SINCE", "NODE"];
         table_with_info(out, &header, rows.collect())
     }
 }
 
-/// Prints `rows`, with the column `INFO` if one of their owners has any.
+/// Prints `rows`, with the column `INFO` if one of them has any info.
 fn table_with_info(
     out: &mut Output,
     header: &[&str],
-    rows: Vec<(Vec<String>, Option<Owner>)>,
+    rows: Vec<(Vec<String>, Option<String>)>,
 ) -> Result<(), Stop> {
-    let (mut rows, infos): (Vec<_>, Vec<_>) =
-        rows.into_iter().map(|(row, owner)| (row, owner.and_then(|it| it.info))).unzip();
+    let (mut rows, infos): (Vec<_>, Vec<_>) = rows.into_iter().unzip();
     if infos.iter().all(Option::is_none) {
         return table_with_header(out, header, &rows);
     }

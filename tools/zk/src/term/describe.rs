@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use zkcells::recipes::Owner;
 use zkcells::tree::{Aspects, Pair};
+use zkcells::vitess::TopoOwner;
 use zkcells::{Stat, ZkPath};
 use zkcells_data::decode::Decoded;
 use zkcells_data::decode::is_terminal_control;
@@ -94,8 +95,15 @@ pub(crate) fn printable(text: &str) -> String {
     text.replace(is_unprintable, "?")
 }
 
-/// Describes the owner of a node in one line: host and process, or the node's data.
+/// Describes the owner of a node in one line: host and process, host and action for Vitess, or the node's data.
 pub(crate) fn owner_text(owner: Option<&Owner>, data: &[u8]) -> Option<String> {
+    if let Some(vitess) = TopoOwner::parse(data) {
+        return Some(format!(
+            "{} for {}",
+            short_text(&vitess.hostname),
+            short_text(&vitess.action)
+        ));
+    }
     match owner {
         Some(owner) => Some(format!("{} pid {}", short_text(&owner.hostname), owner.pid)),
         None => Some(short_text(&String::from_utf8_lossy(data))).filter(|text| text != "-"),

@@ -13,6 +13,7 @@ use zkcells::internal::{RecipeKind, inspect_only};
 use zkcells::recipes::{
     self, BarrierState, Contender, Layout, LockState, RecipeState, SemaphoreState, ShardContender,
 };
+use zkcells::vitess::TopoOwner;
 use zkcells::{Conn, ConnExt as _, Error, ZkPath};
 
 pub use self::foreign::{Foreign, LAST_RUN};
@@ -79,6 +80,7 @@ impl ContenderList {
             .with("mode", contender.mode.to_string())
             .with("names", contender.layout.map_or("unknown", Layout::name))
             .with_owner_or_data(contender.owner.as_ref(), &contender.data)
+            .with("who", TopoOwner::parse(&contender.data).map(|owner| owner.to_string()))
             .with("token", contender.holds.then(|| contender.token.to_string()))
             .with_origin(&contender.stat)
             .with("warning", &self.warning)
