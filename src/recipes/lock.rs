@@ -155,7 +155,8 @@ impl Lock {
     /// - `BadArguments` if an older contender needs a [layout](Self::with_layout), or if the path belongs to another
     ///   recipe: an `Election` in use, a `ShardLock`, a held `QueueLock`, or a [`Semaphore`](super::Semaphore) in any
     ///   layout, which includes Curator's `InterProcessSemaphoreMutex`.
-    /// - `BadArguments` if the path and the layout would miss or break a [lock of Vitess](Layout#locks-of-todays-vitess).
+    /// - `BadArguments` if the path and the layout would miss or break a [lock of
+    ///   Vitess](Layout#locks-of-todays-vitess).
     /// - `NoNode` if a [required parent](Self::with_required_parent) is missing. With `Layout::VitessTopo`, the parent
     ///   of `locks` is required, except for a named lock of Vitess.
     ///

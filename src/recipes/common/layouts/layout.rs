@@ -78,14 +78,14 @@ use crate::model::{Error, ErrorKind, Result, ZkPath};
 ///
 /// # Locks of today's Vitess
 ///
-/// Vitess locks a keyspace, a shard or a name through the child `locks` of its node. To take turns with it, use a `Lock`
-/// in the layout `VitessTopo` on that child, such as `<root>/keyspaces/commerce/shards/0/locks`. That lock fails with
-/// `BadArguments` on a path with another name.
+/// Vitess locks a keyspace, a shard or a name through the child `locks` of its node. To take turns with it, use a
+/// `Lock` in the layout `VitessTopo` on that child, such as `<root>/keyspaces/commerce/shards/0/locks`. That lock fails
+/// with `BadArguments` on a path with another name.
 ///
-/// On [such a path](crate::vitess::check_not_topo_lock), only a `Lock` in `VitessTopo` or the default layout is allowed.
-/// Other locks, elections, semaphores, groups, and double and cyclic barriers fail with `BadArguments`, because Vitess
-/// would overtake their nodes or be blocked by them. For example, `TryLock` of Vitess 24.0.5 fails while `locks` has any
-/// child. A semaphore also refuses the parent of such a path.
+/// On [such a path](crate::vitess::check_not_topo_lock), only a `Lock` in `VitessTopo` or the default layout is
+/// allowed. Other locks, elections, semaphores, groups, and double and cyclic barriers fail with `BadArguments`,
+/// because Vitess would overtake their nodes or be blocked by them. For example, `TryLock` of Vitess 24.0.5 fails while
+/// `locks` has any child. A semaphore also refuses the parent of such a path.
 ///
 /// **Two mistakes are not detected, and can give two holders:** a lock in another layout on the shard itself, and an
 /// election in the layout `Vitess` instead of `VitessTopo`.
@@ -97,8 +97,8 @@ use crate::model::{Error, ErrorKind, Result, ZkPath};
 /// - The last contender deletes `locks`, unless it has data or a changed ACL. It then deletes the empty ancestors that
 ///   have no data, but only below `keyspaces` or `internal/named_locks`. So a shard that Vitess has deleted during the
 ///   hold disappears from its listings.
-/// - [`release`](crate::recipes::Guard::release) waits for those deletes. The ancestors can stay if the process crashes,
-///   loses its session, or exits right after it has dropped the guard.
+/// - [`release`](crate::recipes::Guard::release) waits for those deletes. The ancestors can stay if the process
+///   crashes, loses its session, or exits right after it has dropped the guard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Layout {
