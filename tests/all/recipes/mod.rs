@@ -36,3 +36,4 @@ mod semaphore;
 mod semaphore_defaults;
 mod shard_lock;
 mod turns;
+mod vitess_topo;
