@@ -22,6 +22,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::common::layouts::node_names;
+use super::common::topo_paths::check_not_topo_lock;
 use super::common::{
     Hint, Json, Owner, Wait, WaitLimit, directory, foreign_data, sync_for_writes, watched_read,
 };
@@ -180,6 +181,7 @@ impl Barrier {
 
     async fn close(&self, path: &ZkPath, attempt: &SetAttempt<'_>) -> Result<()> {
         directory::check_root(&self.conn, path).await?;
+        check_not_topo_lock(&self.conn, path).await?;
         let id = attempt.id.as_str();
         let options = CreateOptions::from(self.mode).with_acl(self.acl.clone()).with_id(id);
         let data = BarrierData::here(id).to_json();

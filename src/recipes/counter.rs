@@ -12,6 +12,7 @@ use bytes::Bytes;
 
 use super::common::Turns;
 use super::common::directory::create_if_missing;
+use super::common::topo_paths::check_not_topo_lock;
 use crate::conn::receipt::{set_once, sweep};
 use crate::conn::scoped::ScopedConn;
 use crate::conn::{Conn, ConnExt};
@@ -182,6 +183,7 @@ impl Counter {
 
     async fn change(&self, delta: i64) -> Result<i64> {
         let path = self.path.clone()?;
+        check_not_topo_lock(&self.conn, &path).await?;
         let deadline = Moment::after(DEFAULT_TIMEOUT);
         // This keeps the read and the write in the same cell, even if the configuration is reloaded between them.
         let pin = BindingPin::default();

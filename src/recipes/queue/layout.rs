@@ -16,6 +16,7 @@ use crate::model::{
 };
 use crate::recipes::common::NodeKind::QueueChild;
 use crate::recipes::common::directory::create_if_missing;
+use crate::recipes::common::topo_paths::check_not_topo_lock;
 use crate::recipes::common::{Layout, session_for_writes};
 
 /// The priority of an item that names none. It is Kazoo's default too.
@@ -132,6 +133,7 @@ impl Dirs {
 
     /// Checks the layout, and creates the directories that are missing.
     pub(super) async fn prepare(&self, conn: &dyn Conn, acl: &[Acl]) -> Result<()> {
+        check_not_topo_lock(conn, &self.root).await?;
         let session = session_for_writes(conn, &self.root).await?;
         if self.is_curator() && session.cell() != conn.session(&self.claims).await?.cell() {
             let why = "the lock path must be in the cell of the queue";

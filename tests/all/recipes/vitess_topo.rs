@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use zkcells::recipes::{
-    CyclicBarrier, DoubleBarrier, Election, Group, Layout, Lock, QueueLock, RwLock, Semaphore,
-    ShardLock,
+    Barrier, Counter, CyclicBarrier, DoubleBarrier, Election, Group, Layout, Lock, Queue,
+    QueueLock, RwLock, Semaphore, ShardLock,
 };
 use zkcells::vitess::PERM_FILE;
 use zkcells::{
@@ -94,6 +94,9 @@ enum Call {
     Join,
     DoubleBarrier,
     CyclicBarrier,
+    Barrier,
+    Count,
+    Put,
 }
 
 /// All that must stay out of the directory of a Vitess lock.
@@ -118,6 +121,9 @@ const SLIPS: &[Call] = &[
     Call::Join,
     Call::DoubleBarrier,
     Call::CyclicBarrier,
+    Call::Barrier,
+    Call::Count,
+    Call::Put,
 ];
 
 async fn run(call: Call, conn: impl Conn, path: &str) -> Result<()> {
@@ -141,6 +147,9 @@ async fn run(call: Call, conn: impl Conn, path: &str) -> Result<()> {
         Call::Join => Group::new(conn, path).join("web", "").await.map(drop),
         Call::DoubleBarrier => DoubleBarrier::new(conn, path, "web", 1).enter().await.map(drop),
         Call::CyclicBarrier => CyclicBarrier::new(conn, path, 1).wait().await.map(drop),
+        Call::Barrier => Barrier::new(conn, path).set().await,
+        Call::Count => Counter::new(conn, path).add(1).await.map(drop),
+        Call::Put => Queue::new(conn, path).put("job").await,
     }
 }
 

@@ -83,7 +83,7 @@ use crate::model::{Error, ErrorKind, Result, ZkPath};
 /// with `BadArguments` on a path with another name.
 ///
 /// On [such a path](crate::vitess::check_not_topo_lock), only a `Lock` in `VitessTopo` or the default layout is
-/// allowed. Other locks, elections, semaphores, groups, and double and cyclic barriers fail with `BadArguments`,
+/// allowed. Other locks, elections, semaphores, groups, queues, counters and barriers fail with `BadArguments`,
 /// because Vitess would overtake their nodes or be blocked by them. For example, `TryLock` of Vitess 24.0.5 fails while
 /// `locks` has any child. A semaphore also refuses the parent of such a path.
 ///
