@@ -73,6 +73,10 @@ impl Exposure {
             Opened::NewCopy => {
                 format!("{client} could {verbs} this new node, although its parent denies that")
             }
+            Opened::NewNode if !is_unauthenticated(&self.gain) => format!(
+                "with the \"acl\" of its cell, {client} could {verbs} a new node here, although its parent denies that; \
+                 auth also stands for the cell's user, so use a digest entry for yourself"
+            ),
             Opened::NewNode => format!(
                 "with the \"acl\" of its cell, {client} could {verbs} a new node here, although its parent denies that"
             ),
@@ -181,6 +185,10 @@ impl Judge<'_> {
         if self.origins.states_acls && matches!(case.opened, Opened::ExistingNode | Opened::NewCopy)
         {
             return None;
+        }
+        // Nothing else compares the cell's user with the source, so the source's parent is no excuse.
+        if self.drops_acls && !is_unauthenticated(&gain) {
+            return Some(gain);
         }
         let perms = match &case.source_parent {
             SourceParent::Open => gain.perms,
@@ -305,7 +313,7 @@ async fn gains(case: &Case, drops_acls: bool, caller: &mut Caller<'_>) -> Result
     // Whoever configures a cell means its named users to have access.
     let counts = |entry: &&Acl| {
         is_unauthenticated(entry)
-            || (!drops_acls && (case.opened != Opened::NewNode || entry.scheme == "auth"))
+            || if case.opened == Opened::NewNode { entry.scheme == "auth" } else { !drops_acls }
     };
     let counted = case.acl.iter().filter(counts);
     let exceeding: Vec<_> =

@@ -32,6 +32,33 @@ async fn a_repeated_edit_runs_its_check_and_reaches_the_remaining_cells() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_refused_patch_says_that_a_cell_is_still_down() {
+    let fleet = Fleet::start().await;
+    fleet.ok(r#"zk set '/zk/*/app/config' '{"hosts":[]}' --yes"#);
+    let patch = "patch '/zk/*/app/config' hosts.-=db3 --yes --partial";
+    let in_outage = format!("ZK_TIMEOUT= zk --config dead.json {patch}");
+    fleet.assert_all(&[
+        (&in_outage, 3, "repeat"),
+        (&in_outage, 1, "could not be read and may still need it"),
+        (&format!("zk {patch}"), 1, "run it on only /zk/a/app/config, without --first"),
+        ("zk patch /zk/a/app/config hosts.-=db3", 0, ""),
+        (&format!("zk {patch}"), 1, "no node still needs it"),
+    ]);
+    assert_eq!(fleet.ok("zk cat '/zk/*/app/config'").matches("db3").count(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_withheld_node_does_not_make_its_change_an_earlier_run() {
+    let fleet = Fleet::start().await;
+    let mv = "zk mv /zk/a/app/dir /zk/a/app/moved";
+    let undo = "zk undo $(zk undo --list | awk '/^[0-9]/ && !n++ { print $1 }') --yes";
+    fleet.assert_all(&[
+        (&format!("{mv}; ZK_JOURNAL=off zk rm /zk/a/app/moved/leaf; {undo}"), 3, "copy is gone"),
+        (&format!("{mv}; {undo}"), 0, "rolled back"),
+    ]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_value_that_stays_is_not_called_rolled_back() {
     let fleet = Fleet::start().await;
     fleet.ok("zk set /zk/a/app/dir bad");

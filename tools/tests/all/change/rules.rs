@@ -1,5 +1,6 @@
 //! Runs every subcommand against the rules of `zkcells_change::rules`.
 
+use serde_json::json;
 use zkcells::{Bytes, ConnExt as _, Mode, Version};
 use zkcells_testkit::proxy::Direction;
 
@@ -278,6 +279,36 @@ async fn a_recursive_acl_change_follows_nodes_that_move() {
     let asked = while_asking("acl add -R ip:10.0.0.9:r /zk/a*/app", moves)
         .replace("echo y", "echo y; echo y");
     fleet.ok(&format!("{asked}; zk acl get /zk/a/app/dir/moved | grep 10.0.0.9"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recursive_acl_change_says_so_if_it_cannot_look_for_moved_nodes() {
+    let fleet = Fleet::start().await;
+    let hand_over = "acl set -R ip:10.0.0.9:cdrwa /zk/a*/app/dir";
+    fleet.ok(&while_asking(hand_over, "ZK_JOURNAL=off zk rm /zk/a/app/dir/leaf"));
+    let output = fleet.ok("cat out");
+    assert!(output.contains("as a user who can read") && !output.contains("denied"), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_without_acls_gives_the_user_of_its_cell_nothing_below_a_private_parent() {
+    let fleet = fleet_with_vault().await;
+    let auth = json!([{"scheme": "digest", "file": "app"}]);
+    let cell =
+        json!({"addrs": fleet.servers[0].address(), "root": "/", "acl": "creator", "auth": auth});
+    fleet.ok(&format!(
+        "echo app:word > app; echo word > word; echo '{}' > creator.json; export ZK_AUTH=digest:ann
+        zk create -p --acl auth::cdrwa /zk/a/app/ann/key secret; zk acl set auth::cdrwa /zk/a/app/ann",
+        json!({"a": cell})
+    ));
+    let zk = "zk --config creator.json --auth digest:ann";
+    let copy = "--no-acl /zk/a/app/ann/key /zk/a/app/ann/new";
+    fleet.assert_all(&[
+        (&format!("{zk} cp {copy}"), 1, "digest:app could read"),
+        (&format!("{zk} mv {copy}"), 1, "digest:app could read"),
+        (&format!("{zk} cp {copy} --acl digest:ann:cdrwa --password-file word"), 0, ""),
+        ("zk --config creator.json cat /zk/a/app/ann/new", 1, "permission denied"),
+    ]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -59,6 +59,10 @@ impl Draft {
         !self.failures.is_empty()
     }
 
+    pub(super) fn first_failure(&self) -> Option<&Error> {
+        self.failures.first()
+    }
+
     /// Adds to the failures that will be printed where to write instead, if a mirror's read-only copy has caused them.
     pub(super) async fn name_sources(&mut self, conn: &dyn Conn) {
         let shown = self.failures.iter_mut().take(MAX_FAILURES);

@@ -9,9 +9,10 @@ use zkcells::tree::Entry;
 use zkcells::{Error, ErrorKind, ZkPath};
 use zkcells_change::journal::{Change, ChangeId, Ending, Header, Journal, Listed};
 use zkcells_change::plans::below_cell;
-use zkcells_change::rollout::{Edit, Plan};
+use zkcells_change::rollout::Edit;
 
 use super::data::Compute;
+use super::draft::Draft;
 use super::identity;
 use super::targets::cell_of;
 use crate::context::Context;
@@ -30,21 +31,20 @@ fn changes() -> Option<(Journal, Vec<Listed>)> {
     Some((journal, changes))
 }
 
-/// Fails if `plan` would apply the patch `compute` to a node that has got it since an earlier run of `header`.
+/// Fails if `draft` would apply the patch `compute` to a node that has got it since an earlier run of `header`.
 ///
 /// A plan cannot show that, because a patch by position changes its own result again.
 pub(super) fn check_repeat(
     context: &Context,
     header: &Header,
-    plan: &Plan,
+    draft: &Draft,
     compute: Compute<'_>,
 ) -> Result<(), Error> {
     let Some((journal, changes)) = changes() else { return Ok(()) };
-    let Some(first) =
-        changes.iter().rfind(|it| it.header.is_same_command(header) && it.is_unfinished())
-    else {
-        return Ok(());
-    };
+    // A complete run has finished the work of all earlier ones.
+    let runs = changes.iter().filter(|it| it.header.is_same_command(header));
+    let runs = runs.take_while(|it| it.is_unfinished() || it.ending != Some(Ending::Done));
+    let Some(first) = runs.filter(|it| it.is_unfinished()).last() else { return Ok(()) };
     // The remaining cells may have been patched since, by a command with another path.
     let is_patch =
         |it: &&Listed| it.header.title.split(' ').next() == header.title.split(' ').next();
@@ -63,7 +63,7 @@ pub(super) fn check_repeat(
     }
     let mut repeated = None;
     let mut remaining = Vec::new();
-    for edit in plan.edits() {
+    for edit in draft.plan.edits() {
         let Edit::Set { before: node, .. } = edit? else { continue };
         let has_changed =
             |then: &Entry| then.stat.czxid == node.stat.czxid && then.data != node.data;
@@ -77,11 +77,27 @@ pub(super) fn check_repeat(
         }
     }
     let Some(path) = repeated else { return Ok(()) };
-    let advice = if remaining.is_empty() {
-        "no node that could be read still needs it; to apply it again on purpose, name the cells in braces, or use zk edit".into()
-    } else {
-        format!("to finish, run it on only {}", patterns_of(&remaining))
-    };
+    let mut advice = Vec::new();
+    if !remaining.is_empty() {
+        advice.push(format!(
+            "to finish, run it on only {}, without --first; an undo of that will leave change {} in place",
+            patterns_of(&remaining),
+            first.id
+        ));
+    }
+    if let Some(failure) = draft.first_failure() {
+        advice.push(format!(
+            "{} could not be read and may still need it, so repeat this command once it can be",
+            display_name(failure.path())
+        ));
+    }
+    if advice.is_empty() {
+        advice.push(
+            "no node still needs it; to apply it again on purpose, spell the path differently, such as with braces"
+                .into(),
+        );
+    }
+    let advice = advice.join("; ");
     Err(Error::new("", path, ErrorKind::Cancelled).with_detail(format!(
         "change {} is an unfinished run of this command, so this node would be patched twice; nothing was changed; {advice}",
         first.id
@@ -134,13 +150,17 @@ pub(crate) async fn mention_if_in_place(context: &Context, id: ChangeId, header:
         if !listed.is_unfinished() {
             return false;
         }
+        // An undo has already named the nodes that it withholds or cannot revert.
+        let was_undone = run.rollout.reverted_edits() > 0;
+        if was_undone {
+            run.rollout.withhold_doubtful_restores();
+        }
         let reversal = run.rollout.reversal(&*identity::connect(context, &run)).await;
-        let verb = match (
-            reversal.plan.is_empty(),
-            reversal.unreverted.len() + reversal.unreachable.len(),
-        ) {
-            (true, 0) => continue,
-            (true, _) => "may still be",
+        let is_known =
+            reversal.unreachable.is_empty() && (was_undone || reversal.unreverted.is_empty());
+        let verb = match (reversal.plan.is_empty(), is_known) {
+            (true, true) => continue,
+            (true, false) => "may still be",
             (false, _) => "is still",
         };
         let server = identity::server_option(context, &run);

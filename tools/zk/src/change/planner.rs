@@ -210,7 +210,7 @@ impl<'a> Planner<'a> {
         }
         let mut header = Header::new(self.title(context), Kind::of(&self.draft.plan));
         header.arguments = Some(context.arguments.hash);
-        earlier_runs::check_repeat(context, &header, &self.draft.plan, compute)
+        earlier_runs::check_repeat(context, &header, &self.draft, compute)
     }
 
     /// Notes that the only write is blind because its node [is busy](Self::is_busy).

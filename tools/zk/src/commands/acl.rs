@@ -281,6 +281,14 @@ async fn update_once(
     {
         scanned.clear();
     }
+    // The first round may have handed the subtree to another user.
+    if number > 1 && failures.iter().any(|err| err.kind() == ErrorKind::NoAuth) {
+        print_message(
+            "nodes have vanished, and may have moved with their old ACL; repeat the command as a user who can read the subtree",
+        );
+        context.count_difference();
+        return Ok(false);
+    }
     failures.into_iter().for_each(|err| planner.fail(err));
     let own_entries = update.change.own_entries(&planner, &targets).await;
     let has_lost_node = AtomicBool::new(false);

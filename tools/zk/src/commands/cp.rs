@@ -29,11 +29,11 @@ use zkcells_data::inspect::item::Item;
 use zkcells_data::sources::{Consistency, Source as _, no_acls};
 use zkcells_os::files;
 
-use crate::change::data::{Put, PutRules, Puts};
+use crate::change::data::{Put, PutRules, Puts, check_input};
 use crate::change::guards::{CopyKind, GuardArgs, zxids_text};
 use crate::change::targets::{self, LastName};
 use crate::change::trees::TreeCopy;
-use crate::change::{ChangeKind, JsonArgs, NewAclArgs, PlanArgs, Planner};
+use crate::change::{ChangeKind, Found, JsonArgs, NewAclArgs, PlanArgs, Planner};
 use crate::context::{Context, Missing};
 use crate::exit::Stop;
 use crate::input::args::RootArgs;
@@ -218,6 +218,7 @@ pub(super) async fn run(context: &mut Context, args: CpArgs) -> Result<(), Stop>
     drop(folded);
     if args.recursive && to.path().is_some() {
         for copy in copies {
+            check_empty_file(&*destination.conn, &copy).await?;
             plan_tree(context, &mut planner, &source, copy, &args).await?;
         }
         return planner.run(context).await.map(drop);
@@ -310,6 +311,19 @@ fn destinations(
         all.push(to);
     }
     Ok(all)
+}
+
+/// Fails if the source of `copy` is an empty file that would erase a node's data, as it does without `-r`.
+async fn check_empty_file(conn: &dyn Conn, copy: &Transfer) -> Result<(), Error> {
+    let Endpoint::File(file) = &copy.from else { return Ok(()) };
+    if !file.metadata().is_ok_and(|it| it.is_file() && it.len() == 0) {
+        return Ok(());
+    }
+    for path in copy.to.iter().filter_map(Endpoint::path) {
+        let found = if_exists(read_with_acl(conn, path).await)?.map_or(Found::Missing, Found::Node);
+        check_input(path, &found, &[])?;
+    }
+    Ok(())
 }
 
 /// Adds the copies of one subtree or directory to `planner`.

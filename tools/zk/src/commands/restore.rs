@@ -156,8 +156,8 @@ fn check_selection(args: &RestoreArgs, source: &Location) -> Result<(), Stop> {
         return Ok(());
     }
     let advice = match &source.scope().roots[..] {
-        [root] => format!("add --only {}", shell_quoted(display_name(root))),
-        _ => "name / as the target, with --force-top if it overwrites nodes".into(),
+        [root] if !root.is_root() => format!("add --only {}", shell_quoted(display_name(root))),
+        _ => "name / as the target, and add --force-top".into(),
     };
     let why = format!(
         "--yes needs a target, which an empty variable may have dropped; to restore the saved paths, {advice}"

@@ -91,6 +91,7 @@ const ROWS: &[Row] = &[
             "zk cp -r OTHER_DIR INTO --yes",
             "zk cat OTHER_TEXT | zk cp - FIXED_TEXT",
             "zk cat OTHER_TEXT > got || true; zk cp got FIXED_TEXT",
+            "zk cat OTHER_TEXT > got || true; zk cp -r got FIXED_TEXT",
         ],
     },
     Row {
