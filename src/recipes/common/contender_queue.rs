@@ -41,7 +41,9 @@ use super::sequence_reset::{is_ordered, should_reset_early, try_reset, used_up, 
 use super::token::Token;
 use super::topo_directory::{self, TopoRemoval};
 use super::topo_owner::TopoOwner;
-use super::topo_paths::{check_not_topo_lock, root_of_named_lock, topo_lock_refusal};
+use super::topo_paths::{
+    check_not_below_topo_lock, check_not_topo_lock, root_of_named_lock, topo_lock_refusal,
+};
 use super::waiter::{Waiter, Woken, wait_for_session};
 use crate::conn::engine::owned_node::OwnedNode;
 use crate::conn::scoped::ScopedConn;
@@ -130,7 +132,7 @@ impl ContenderQueue {
         let path = self.rival_dir.as_ref().unwrap_or(&limit.path);
         match (self.role, self.names.layout) {
             // The default name sorts before Vitess's numbers, so Vitess waits for it.
-            (LockRole::Lock, Layout::Native) => Ok(()),
+            (LockRole::Lock, Layout::Native) => check_not_below_topo_lock(&self.conn, path).await,
             (LockRole::Lock, Layout::VitessTopo) => match topo_lock_refusal(path) {
                 Some(why) => Err(limit.error(ErrorKind::BadArguments).with_detail(why)),
                 None => Ok(()),

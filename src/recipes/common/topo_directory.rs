@@ -28,9 +28,10 @@ pub(super) async fn make_named(
     dir: &ZkPath,
     acl: &[Acl],
 ) -> Result<()> {
-    // Below a mistyped root, the lock would not exclude Vitess.
-    if !shows_node(read_stat(conn, root).await)? {
-        let why = format!("{root} does not exist; check the root of Vitess's global topology");
+    // Below a mistyped root, the lock would not exclude Vitess. Only the global topology has `cells`.
+    let cells = root.child("cells");
+    if !shows_node(read_stat(conn, &cells).await)? {
+        let why = format!("{cells} does not exist; check the root of Vitess's global topology");
         return Err(Error::new("create", dir, ErrorKind::NoNode).with_detail(why));
     }
     directory::make(conn, dir, "", acl, MODE).await

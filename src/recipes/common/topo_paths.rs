@@ -23,8 +23,9 @@ const NAMED_LOCKS: &str = "/internal/named_locks";
 /// Fails if `path` is the directory of a lock of today's Vitess, where any other node can break that lock.
 ///
 /// Such a path is named `locks`, and either has a sibling `Shard` or `Keyspace`, or is below `internal/named_locks`. An
-/// unreadable sibling is treated as absent. The check reads both siblings in one round trip, and sends no request for
-/// a path with another name.
+/// unreadable sibling is treated as absent. A path below the `locks` of a keyspace or a shard fails, too. The check reads
+/// both siblings in one round trip. It sends no request for a path with another name, unless that path has an ancestor
+/// `locks` below `keyspaces`.
 ///
 /// Locks, elections and semaphores make this check themselves. Call it before you create your own nodes below the path
 /// of a lock.
@@ -49,6 +50,7 @@ const NAMED_LOCKS: &str = "/internal/named_locks";
 pub async fn check_not_topo_lock(conn: &dyn Conn, path: impl IntoPath) -> Result<()> {
     const OP: &str = "check";
     let path = path.into_path().map_err(|err| err.with_op(OP))?;
+    check_not_below_topo_lock(conn, &path).await?;
     // The siblings of a cell's root would be other cells.
     let may_be_lock = path.name() == LOCKS && !Position::of(&path).is_shared();
     let Some(parent) = path.parent().filter(|_| may_be_lock) else { return Ok(()) };
@@ -58,6 +60,22 @@ pub async fn check_not_topo_lock(conn: &dyn Conn, path: impl IntoPath) -> Result
     Err(Error::new(OP, &path, ErrorKind::BadArguments).with_detail(format!(
         "it is a lock of Vitess, which other recipes and layouts can break; {}",
         advice(&path)
+    )))
+}
+
+/// Fails if `path` is below the `locks` of a keyspace or a shard, where Vitess would take it for a contender.
+pub(super) async fn check_not_below_topo_lock(conn: &dyn Conn, path: &ZkPath) -> Result<()> {
+    let may_be_lock =
+        |dir: &ZkPath| dir.name() == LOCKS && ancestors(dir).any(|it| it.name() == KEYSPACES);
+    let Some(dir) = ancestors(path).filter(may_be_lock).last().and_then(|it| it.parent()) else {
+        return Ok(());
+    };
+    if !has_record(conn, &dir).await? {
+        return Ok(());
+    }
+    Err(Error::new("check", path, ErrorKind::BadArguments).with_detail(format!(
+        "it is below a lock of Vitess, which it would block; {}",
+        advice(&dir.child(LOCKS))
     )))
 }
 
@@ -100,10 +118,13 @@ pub(super) fn root_of_named_lock(path: &ZkPath) -> Option<ZkPath> {
     ancestors(path).find(is_named_locks)?.parent()?.parent()
 }
 
-/// Returns the ancestors of `path` that are below `keyspaces` or `internal/named_locks`, starting with its parent.
+/// Returns the ancestors of `path` that are below `keyspaces`, or up to `internal` for a named lock, starting with its
+/// parent. If `internal` stayed with this client's ACL, Vitess could not create any named lock.
 pub(super) fn removable_ancestors(path: &ZkPath) -> Vec<ZkPath> {
-    let is_top = |dir: ZkPath| dir.name() == KEYSPACES || is_named_locks(&dir);
-    let count = ancestors(path).position(is_top).unwrap_or(0);
+    let count = match ancestors(path).position(|dir| is_named_locks(&dir)) {
+        Some(below) => below + 2,
+        None => ancestors(path).position(|dir| dir.name() == KEYSPACES).unwrap_or(0),
+    };
     ancestors(path).take(count).collect()
 }
 

@@ -55,6 +55,7 @@ async fn enqueue(vitess: &MemoryConn, dir: &str) -> ZkPath {
 /// Returns Vitess's connection to a topology with one shard.
 async fn topology() -> MemoryConn {
     let vitess = MemoryConn::new();
+    create_file(&vitess, "/vt/cells/zone1/CellInfo", "", Mode::Persistent).await;
     create_file(&vitess, &format!("{KEYSPACE}/Keyspace"), "", Mode::Persistent).await;
     create_file(&vitess, &format!("{SHARD}/Shard"), "8\u{1}", Mode::Persistent).await;
     vitess
@@ -193,6 +194,18 @@ async fn other_recipes_and_layouts_are_refused_in_a_lock_of_vitess() {
 }
 
 #[tokio::test]
+async fn no_recipe_is_allowed_below_a_lock_of_vitess() {
+    let mut table = Table::default();
+    for &call in SLIPS.iter().chain(&[Call::Lock(Layout::Native)]) {
+        for dir in [KEYSPACE, SHARD] {
+            check_refusal(&mut table, call, &format!("{dir}/locks/nightly/backup"), dir).await;
+        }
+    }
+    let other = run(Call::Lock(Layout::Native), topology().await, "/app/keyspaces/a/locks/b");
+    other.await.unwrap();
+}
+
+#[tokio::test]
 async fn a_semaphore_does_not_take_over_the_child_locks_of_a_shard() {
     let mut table = Table::default();
     for call in [Call::Permit(Layout::Native), Call::Permit(Layout::Curator), Call::SetLimit] {
@@ -311,7 +324,7 @@ async fn a_free_named_lock_creates_and_removes_its_parents() {
     let lock = topo_lock(&vitess, NAMED);
     for _ in 0..2 {
         lock.try_acquire().await.unwrap().unwrap().release().await;
-        assert!(vitess.children("/vt/internal/named_locks").await.unwrap().names.is_empty());
+        assert!(!exists(&vitess, "/vt/internal").await);
     }
 }
 
@@ -322,6 +335,7 @@ async fn a_mistyped_shard_or_root_is_not_created() {
     for lock in [
         topo_lock(&vitess, "/vt/keyspaces/commerce/shards/1"),
         topo_lock(&vitess, "/vt/typo/internal/named_locks/move"),
+        topo_lock(&vitess, "/internal/named_locks/move"),
         topo_lock(&vitess, NAMED).with_required_parent(),
     ] {
         assert_eq!(lock.acquire().await.unwrap_err().kind(), ErrorKind::NoNode);

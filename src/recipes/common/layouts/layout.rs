@@ -85,18 +85,19 @@ use crate::model::{Error, ErrorKind, Result, ZkPath};
 /// On [such a path](crate::vitess::check_not_topo_lock), only a `Lock` in `VitessTopo` or the default layout is
 /// allowed. Other locks, elections, semaphores, groups, queues, counters and barriers fail with `BadArguments`,
 /// because Vitess would overtake their nodes or be blocked by them. For example, `TryLock` of Vitess 24.0.5 fails while
-/// `locks` has any child. A semaphore also refuses the parent of such a path.
+/// `locks` has any child. A semaphore also refuses the parent of such a path. No recipe may be below the `locks` of a
+/// keyspace or a shard.
 ///
-/// **Two mistakes are not detected, and can give two holders:** a lock in another layout on the shard itself, and an
-/// election in the layout `Vitess` instead of `VitessTopo`.
+/// **These mistakes are not detected, and can give two holders:** a lock in another layout on the shard itself or on
+/// `routing_rules/locks`, and an election in the layout `Vitess` instead of `VitessTopo`.
 ///
 /// A `VitessTopo` lock creates and deletes these directories:
 ///
 /// - It creates `locks` as a container, which the servers delete even if it has data. The parent must exist, unless it
-///   is below `internal/named_locks`. There, only the parent of `internal` must exist.
+///   is below `internal/named_locks`. There, `internal` must have the sibling `cells`, as in a global topology.
 /// - The last contender deletes `locks`, unless it has data or a changed ACL. It then deletes the empty ancestors that
-///   have no data, but only below `keyspaces` or `internal/named_locks`. So a shard that Vitess has deleted during the
-///   hold disappears from its listings.
+///   have no data, but only below `keyspaces`, or up to `internal` for a named lock. So a shard that Vitess has deleted
+///   during the hold disappears from its listings.
 /// - [`release`](crate::recipes::Guard::release) waits for those deletes. The ancestors can stay if the process
 ///   crashes, loses its session, or exits right after it has dropped the guard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
