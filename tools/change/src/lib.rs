@@ -13,6 +13,7 @@
 pub mod access;
 mod batch;
 pub mod caller;
+pub mod copy;
 pub mod damage;
 pub mod drift;
 pub mod executor;

@@ -9,7 +9,8 @@ use zkcells::tree::{Entry, Pair};
 use zkcells::{Acl, Conn, ConnExt as _, Error, ErrorKind, MultiOp, Perms, Result, Version, ZkPath};
 use zkcells_data::sources::{Subtree, scope_without_reserved};
 
-use crate::origins::{Origins, plan_copy};
+use crate::copy::plan_copy;
+use crate::origins::Origins;
 use crate::rollout::{Edit, Plan, Removal, add_acls_to_deletes, operations};
 use crate::sync::probe::rejection;
 use crate::sync::{PlannedSync, SyncOptions, Visitor, overlap};

@@ -1,7 +1,7 @@
 //! Runs every subcommand against the rules of `zkcells_change::rules`.
 
 use serde_json::json;
-use zkcells::{Bytes, ConnExt as _, Mode, Version};
+use zkcells::{Acl, Bytes, ConnExt as _, Mode, Perms, Version};
 use zkcells_testkit::proxy::Direction;
 
 use super::subcommands::{Fleet, while_asking};
@@ -297,16 +297,17 @@ async fn a_copy_without_acls_gives_the_user_of_its_cell_nothing_below_a_private_
     let cell =
         json!({"addrs": fleet.servers[0].address(), "root": "/", "acl": "creator", "auth": auth});
     fleet.ok(&format!(
-        "echo app:word > app; echo word > word; echo '{}' > creator.json; export ZK_AUTH=digest:ann
+        "echo app:word > app; echo '{}' > creator.json; export ZK_AUTH=digest:ann
         zk create -p --acl auth::cdrwa /zk/a/app/ann/key secret; zk acl set auth::cdrwa /zk/a/app/ann",
         json!({"a": cell})
     ));
     let zk = "zk --config creator.json --auth digest:ann";
+    let ann = format!("digest:{}", Acl::digest(Perms::ALL, "ann", "word").id);
     let copy = "--no-acl /zk/a/app/ann/key /zk/a/app/ann/new";
     fleet.assert_all(&[
         (&format!("{zk} cp {copy}"), 1, "digest:app could read"),
         (&format!("{zk} mv {copy}"), 1, "digest:app could read"),
-        (&format!("{zk} cp {copy} --acl digest:ann:cdrwa --password-file word"), 0, ""),
+        (&format!("{zk} cp {copy} --acl {ann}:cdrwa"), 0, ""),
         ("zk --config creator.json cat /zk/a/app/ann/new", 1, "permission denied"),
     ]);
 }

@@ -78,7 +78,7 @@ enum State {
     /// The first state, and the state after a conflict that is retried. Only `execute` leaves it.
     NeedsAttempt,
     /// The nodes are as the plan of this rollout wants them.
-    Applied(Rollout),
+    Applied(Box<Rollout>),
     /// The plan was only shown, or has failed.
     NotApplied,
 }
@@ -575,7 +575,7 @@ impl<'a> Planner<'a> {
         }
         let (proposal, view) = self.propose(context, draft).await?;
         match terminal::execute(context, &self.conn, proposal, view, self.args).await? {
-            Executed::Applied(rollout, _) => self.state = State::Applied(rollout),
+            Executed::Applied(rollout, _) => self.state = State::Applied(Box::new(rollout)),
             Executed::NotApplied => {}
             Executed::Conflict(plan, err)
                 if !left_out.is_empty() || self.start.elapsed() > context.timeout =>
