@@ -148,8 +148,9 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 /// - A scalar keeps its stored value if `T` encodes it the same before and after the update. So `#[serde(other)]` does
 ///   not overwrite a variant that a newer program has written.
 /// - Another spelling of a value that `T` knows causes no error. Examples are the alias of a variant, `+00:00` for `Z`,
-///   and an old format that `T` migrates. If one of them cannot be kept, all are written as `T` spells them. A scalar is
-///   treated as a newer variant only if `T` also decodes nonsense to the same value.
+///   and an old format that `T` migrates. If one of them cannot be kept, those in its array or element are written as
+///   `T` spells them, and all others only if that does not suffice. A scalar is treated as a newer variant only if `T`
+///   also decodes nonsense to the same value.
 ///
 /// The write fails with `BadData` in these cases:
 ///
@@ -174,6 +175,8 @@ type Check<T> = dyn Fn(&T) -> Result<(), BoxError> + Send + Sync;
 ///   stay under their keys.
 /// - If a key has `skip_deserializing` anywhere in `T`, no stored scalar with that key is kept, in any part of the
 ///   value.
+/// - A scalar that `T` decodes only in part, such as flags whose unknown bits it drops, looks like another spelling. So
+///   it loses that part if you edit its array element.
 /// - Anything else that `T` loses while decoding is overwritten, such as a newer variant in a field that `T` omits or
 ///   reads through an `alias`.
 pub struct TypedNode<T> {

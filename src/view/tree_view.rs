@@ -89,12 +89,12 @@ impl TreeView {
             let state = unconstrained(state).await.map_or(State::Reading, |state| state.clone());
             match &state {
                 State::Down(None) => {}
-                State::Down(Some(err)) if err.kind() == ErrorKind::SessionExpired => {
-                    if retry_until.get_or_insert(Moment::after(DEFAULT_TIMEOUT)).is_past() {
-                        return state;
-                    }
-                }
+                State::Down(Some(err)) if err.kind() == ErrorKind::SessionExpired => {}
                 _ => return state,
+            }
+            // A gateway keeps accepting connections while a cell is down, so the check below may never fail.
+            if retry_until.get_or_insert(Moment::after(DEFAULT_TIMEOUT)).is_past() {
+                return state;
             }
             tokio::select! {
                 biased;

@@ -57,9 +57,19 @@ fn mark_and_merge<'a>(
         moves::check(stored, old, new)?;
         merge::merge(trials, stored, old, new)
     };
-    match merge() {
-        // Other spellings are kept if possible, but are not worth a refusal. Finding them takes a trial for each.
-        Err(Refusal::NoPlace(_)) if spellings::unmark(trials, stored, old, new)? => merge(),
+    // Other spellings are kept if possible, but are not worth a refusal. Finding them takes a trial for each.
+    let merged = match merge() {
+        // The refused part goes first, because a scalar elsewhere may only look like another spelling.
+        Err(Refusal::NoPlace(part))
+            if !std::ptr::eq(part, stored)
+                && spellings::unmark(trials, stored, old, new, part)? =>
+        {
+            merge()
+        }
+        merged => merged,
+    };
+    match merged {
+        Err(Refusal::NoPlace(_)) if spellings::unmark(trials, stored, old, new, stored)? => merge(),
         merged => merged,
     }
 }

@@ -7,12 +7,13 @@ use super::marks::contents;
 use super::tree::{Json, Kind, Mark, Node, Order};
 use super::trials::{Result, Trials};
 
-/// Removes the marks of the values in `stored` that the type reads without loss. Returns whether there were any.
+/// Removes the marks of the values in `part` of `stored` that the type reads without loss. Returns whether there were any.
 pub(super) fn unmark<'a>(
     trials: &Trials,
     stored: Node<'a>,
     old: Node<'a>,
     new: Node<'a>,
+    part: Node<'a>,
 ) -> Result<'a, bool> {
     let old_value = trials.value_of(stored.text)?;
     // Trials show nothing about a type that decodes differently each time, as with a random default.
@@ -20,7 +21,8 @@ pub(super) fn unmark<'a>(
         return Ok(false);
     }
     let new_value = trials.value_of(new.text)?;
-    Spellings { trials, stored, old_value, new, new_value }.unmark(stored, Some(new))
+    let counterpart = std::ptr::eq(part, stored).then_some(new);
+    Spellings { trials, stored, old_value, new, new_value }.unmark(part, counterpart)
 }
 
 /// The stored and the new document, with the digests of the values that they decode to.
