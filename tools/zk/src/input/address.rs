@@ -8,6 +8,8 @@ use std::convert::Infallible;
 use clap::{ArgMatches, Command};
 use zkcells::{Error, ErrorKind, Hosts};
 
+use crate::term::names::is_node;
+
 /// The ids of the PATH arguments of all subcommands.
 const PATH_IDS: [&str; 2] = ["path", "paths"];
 
@@ -36,6 +38,11 @@ pub(crate) fn split(text: &str) -> Result<Option<(&str, &str)>, Error> {
 /// Returns the path of an address, and other text unchanged.
 pub(crate) fn path(text: &str) -> &str {
     parts(text).map_or(text, |(_, path)| path)
+}
+
+/// Returns the path or pattern in `text`, unless `text` names a file.
+pub(crate) fn node_path(text: &str) -> Option<&str> {
+    (is_node(text) || is_address(text)).then(|| path(text))
 }
 
 fn parts(text: &str) -> Option<(&str, &str)> {

@@ -4,8 +4,7 @@ use clap::{ArgMatches, Command};
 use zkcells_change::journal::Header;
 use zkcells_change::slashes::{FinalSlash, Slashed};
 
-use super::address;
-use super::side::node_path;
+use super::address::{self, node_path};
 
 /// What an argument names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,12 +8,12 @@ use zkcells::internal::tree::Scope;
 use zkcells::{Conn, Error, ErrorKind, ZkPath, wildcard};
 use zkcells_data::sources::Subtree;
 
+use super::address::{self, node_path};
 use super::location::Location;
-use super::{address, target};
+use super::target;
 use crate::context::Context;
 use crate::exit::Stop;
 use crate::options::SideSecurity;
-use crate::term::names::is_node;
 
 /// The connection to the nodes of one side.
 pub(crate) struct Side {
@@ -91,11 +91,6 @@ impl Side {
         }
         Location::on_conn(self.conn.clone(), Scope::new([root]))
     }
-}
-
-/// Returns the path or pattern in `text`, unless `text` names a file.
-pub(crate) fn node_path(text: &str) -> Option<&str> {
-    (is_node(text) || address::is_address(text)).then(|| address::path(text))
 }
 
 /// Whether `text` names nodes by wildcards.
