@@ -75,7 +75,7 @@ impl Exposure {
             }
             Opened::NewNode if !is_unauthenticated(&self.gain) => format!(
                 "with the \"acl\" of its cell, {client} could {verbs} a new node here, although its parent denies that; \
-                 auth also stands for the cell's user, so name yourself with digest:USER:PERMISSIONS"
+                 auth also stands for the cell's user, so name only yourself, with digest:USER:HASH:PERMISSIONS"
             ),
             Opened::NewNode => format!(
                 "with the \"acl\" of its cell, {client} could {verbs} a new node here, although its parent denies that"

@@ -128,8 +128,6 @@ async fn run_until_write(
 struct Story {
     world: World,
     rng: Rng,
-    /// Whether each step runs on a machine with an empty journal.
-    loses_journal: bool,
     original: Tree,
     /// The tree after one uninterrupted run.
     intended: Tree,
@@ -142,18 +140,33 @@ struct Story {
 }
 
 impl Story {
+    /// Prepares the cells for `change`, and finds out what it does if nothing stops it.
+    async fn new(change: &str, rng: Rng) -> Story {
+        let twin = start().await;
+        prepare(&twin, change).await;
+        twin.prepare(change).await;
+        let world = start().await;
+        prepare(&world, change).await;
+        Story {
+            original: world.tree().await,
+            intended: twin.tree().await,
+            world,
+            rng,
+            consumed: BTreeSet::new(),
+            consumed_after_write: BTreeSet::new(),
+            text: String::new(),
+            faults: Vec::new(),
+        }
+    }
+
     /// Runs `command`, and stops it somewhere.
     async fn stop(&mut self, command: &str) -> Run {
         let before = self.world.tree().await;
         let can_skip_cell = command.contains("/zk/*/") || command.contains(" undo ");
         let run = if can_skip_cell && self.rng.f32() < 0.2 {
-            self.world.configure([json!({}), json!({"addrs": "127.0.0.1:1"})]);
-            // Without a timeout, `zk` gives up on the cell after a second.
-            let run = self.world.run(&format!("ZK_TIMEOUT= {command} --partial")).await;
-            self.world.configure([json!({}), json!({})]);
-            run
+            self.run_in_outage(command).await
         } else {
-            let stop = pick(&mut self.rng, &[0, 0, 1, 1, 2, 3, 5]);
+            let stop = pick(&mut self.rng, &[0, 0, 0, 1, 1, 1, 2, 3]);
             let signal = pick(&mut self.rng, &["-TERM", "-TERM", "-TERM", "-KILL"]);
             run_until_write(&self.world, command, stop, signal, &mut self.rng).await
         };
@@ -162,11 +175,16 @@ impl Story {
         run
     }
 
+    /// Runs `command` with `--partial` while the cell `b` is down.
+    async fn run_in_outage(&self, command: &str) -> Run {
+        self.world.configure([json!({}), json!({"addrs": "127.0.0.1:1"})]);
+        // Without a timeout, `zk` gives up on the cell after a second.
+        let run = self.world.run(&format!("ZK_TIMEOUT= {command} --partial")).await;
+        self.world.configure([json!({}), json!({})]);
+        run
+    }
+
     async fn run(&mut self, command: &str) -> Run {
-        if self.loses_journal {
-            // The first run may have stopped before it had one.
-            let _ = std::fs::remove_dir_all(self.world.file("journal"));
-        }
         let before = self.world.tree().await;
         let run = self.world.run(command).await;
         self.judge(command, &run, &before).await;
@@ -247,8 +265,9 @@ impl Story {
         if let Some(found) = remaining.captures(&run.output) {
             commands = vec![change.replace("'/zk/*/app/config'", &found[1])];
         }
-        // A process that was killed has said nothing, and the manual says to run it again.
-        if run.code.is_none() && run.output.is_empty() && last.contains(" undo ") {
+        // A process that was killed has given no advice, and the manual says to run it again.
+        let may_repeat = last.contains(" undo ") || last.starts_with("zk patch");
+        if run.code.is_none() && commands.is_empty() && may_repeat {
             commands.push(last.into());
         }
         commands
@@ -293,27 +312,12 @@ impl Story {
     }
 }
 
-async fn search(trials: Vec<Rng>, templates: &[&'static str], loses_journal: bool) -> Findings {
+async fn search(trials: Vec<Rng>, templates: &[&'static str]) -> Findings {
     let mut findings = Findings::default();
     for mut rng in trials {
         let template = pick(&mut rng, templates);
         let change = template.replace(" WAVES", pick(&mut rng, &["", "", " --waves 1"]));
-        let twin = start().await;
-        prepare(&twin, &change).await;
-        twin.prepare(&change).await;
-        let world = start().await;
-        prepare(&world, &change).await;
-        let mut story = Story {
-            original: world.tree().await,
-            intended: twin.tree().await,
-            world,
-            rng,
-            loses_journal,
-            consumed: BTreeSet::new(),
-            consumed_after_write: BTreeSet::new(),
-            text: String::new(),
-            faults: Vec::new(),
-        };
+        let mut story = Story::new(&change, rng).await;
         findings.trials += 1;
         findings.applied += usize::from(story.tell(&change).await);
         findings.add(template, &story.text, story.faults);
@@ -328,11 +332,18 @@ async fn following_the_advice_is_safe() {
     let is_risky =
         |template: &&str| ["hosts", "zk rm", "zk mv"].iter().any(|it| template.contains(it));
     templates.extend(Vec::from_iter(templates.iter().copied().filter(is_risky)).repeat(2));
-    search(trials(30, 90), &templates, false).await.assert_none();
+    search(trials(30, 90), &templates).await.assert_none();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_judge_notices_a_repeat_on_a_machine_without_the_journal() {
-    let append = ["zk patch '/zk/*/app/config' hosts.-=db9 --yes"];
-    assert!(!search(trials(12, 12), &append, true).await.faults.is_empty());
+    let append = "zk patch '/zk/*/app/config' hosts.-=db9 --yes";
+    let mut story = Story::new(append, Rng::with_seed(1)).await;
+    let partial = story.run_in_outage(append).await;
+    assert!(Story::advised(&partial, append, append).iter().any(|it| it == append));
+    story.run(append).await;
+    assert!(story.faults.is_empty(), "{}", story.text);
+    std::fs::remove_dir_all(story.world.file("journal")).unwrap();
+    story.run(append).await;
+    assert!(!story.faults.is_empty(), "{}", story.text);
 }
