@@ -36,7 +36,7 @@ const HOLDER: &str = r#"{
 async fn create_file(vitess: &MemoryConn, path: &str, data: &str, mode: Mode) -> ZkPath {
     tree::ensure_path(vitess, path.rsplit_once('/').unwrap().0).await.unwrap();
     let options = CreateOptions::from(mode).with_acl(vec![Acl::world(PERM_FILE)]);
-    vitess.create(path, data.to_owned(), options).await.unwrap().0
+    vitess.create(path, data, options).await.unwrap().0
 }
 
 /// Deletes a node and its empty ancestors below the root, like `Server.Delete` and `Unlock`.
