@@ -60,6 +60,14 @@ async fn prepare(world: &World, command: &str) {
     }
 }
 
+/// Whether the request `frame` changes a node. A transaction of one check does not: it is how `zk` syncs.
+fn is_write(frame: &[u8]) -> bool {
+    let number = |at: usize| Some(i32::from_be_bytes(frame.get(at..at + 4)?.try_into().unwrap()));
+    let is_one_check = [number(4), number(8)] == [Some(14), Some(13)]
+        && number(17).is_some_and(|path| frame.len() == 34 + path as usize);
+    number(4).is_some_and(|code| WRITES.contains(&code)) && !is_one_check
+}
+
 /// Runs `command` until its write number `stop`, which gets no reply. Then sends it `signal_name`.
 async fn run_until_write(
     world: &World,
@@ -80,10 +88,8 @@ async fn run_until_write(
             move |direction, frame: zkcells::Bytes| {
                 requests += usize::from(direction == Direction::ToServer);
                 // The first frame is the handshake.
-                let is_write = direction == Direction::ToServer
-                    && requests > 1
-                    && WRITES.iter().any(|code| frame[4..8] == code.to_be_bytes());
-                if is_write && writes.fetch_add(1, Ordering::SeqCst) == stop {
+                let is_request = direction == Direction::ToServer && requests > 1;
+                if is_request && is_write(&frame) && writes.fetch_add(1, Ordering::SeqCst) == stop {
                     proxy.upgrade()?.black_hole(lost);
                     reached.notify_one();
                 }

@@ -68,7 +68,7 @@ impl Findings {
             println!("FAULT: {kind}: {} of `{template}`, such as {}", cases.len(), cases[0]);
         }
         assert!(faults.is_empty(), "{:#?}", faults.keys());
-        assert!(applied * 8 > *trials, "too few trials show anything");
+        assert!(applied * 3 > *trials, "too few trials show anything");
         assert!(refused * 20 <= *trials, "more than 5 % of the commands are refused needlessly");
     }
 }
