@@ -9,9 +9,9 @@ use super::apply::{self, Detail};
 use super::progress::CellProgress;
 use super::{Edit, EditKind, EditState, Plan, key_of};
 
-/// Returns the [`key_of`] each original of the move `plan` whose copy is known to be missing.
+/// Returns the [`key_of`] each original of the move `plan` whose copy is missing.
 ///
-/// The copies in a cell that cannot be read are assumed to exist.
+/// So may be all copies in a cell that an undo skips. Those in a cell that fails only now are assumed to exist.
 pub(super) async fn originals_without_copies(
     conn: &dyn Conn,
     plan: &Plan,
@@ -35,6 +35,9 @@ pub(super) async fn originals_without_copies(
                 // An earlier rollback records a missing copy as reverted, even if it withholds the original.
                 let was_sent = progress.was_sent(at) || progress.state(at) == EditState::Reverted;
                 sent.extend((is_reachable && was_sent).then_some(edit));
+                gone.extend(
+                    (progress.unreachable.is_some() && was_sent).then(|| key_of(edit.path())),
+                );
             }
             let Ok(nodes) = apply::read(conn, &progress.pin, &sent, Detail::Stats).await else {
                 is_reachable = false;

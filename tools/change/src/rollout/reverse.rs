@@ -339,7 +339,8 @@ impl CellReversal {
                     }
                 }
                 (Edit::Delete(_), Ok(None)) if progress.withholds_restores && lacks_copy => {
-                    self.unreverted.add(edit, withheld(edit, "its moved copy is gone"));
+                    self.unreverted
+                        .add(edit, withheld(edit, "its moved copy is gone or unreachable"));
                 }
                 // A missing directory returns whole.
                 (Edit::Delete(before), Ok(None))

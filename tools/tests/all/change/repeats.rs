@@ -1,6 +1,6 @@
 //! A repeated command finishes its work, and does none of it twice.
 
-use super::subcommands::Fleet;
+use super::subcommands::{Fleet, confirmed};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_undo_skips_the_cell_that_the_first_has_finished() {
@@ -76,6 +76,8 @@ async fn a_second_undo_reports_a_conflict_again_and_finishes_a_move() {
     let fleet = Fleet::start().await;
     fleet.assert_all(&[
         (&format!("zk mv /zk/b/app/config /zk/a/app/moved --yes; {last}; {partial}"), 3, "again"),
+        // A worker may have consumed the copy.
+        ("zk cat /zk/b/app/config", 1, "no such node"),
         (
             "zk undo $(cat id) --yes; zk cat /zk/b/app/config; zk cat /zk/a/app/moved",
             1,
@@ -97,28 +99,26 @@ async fn a_second_undo_reports_a_conflict_again_and_finishes_a_move() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_undo_does_not_restore_a_consumed_node() {
     let last = "zk undo --list | awk '/^[0-9]/ && !n++ { print $1 }' > id";
-    for (change, zk, repair, code) in [
+    let unattended = "zk undo $(cat id) --partial --yes";
+    let in_outage =
+        format!("export ZK_TIMEOUT=; {}", confirmed("--config dead.json undo $(cat id) --partial"));
+    for (change, undo, repair, code) in [
         // Only a conflict is left.
-        ("rm '/zk/b/app/{config,name}' --yes", "zk", "zk create /zk/b/app/name other", 3),
+        ("rm '/zk/b/app/{config,name}' --yes", unattended, "zk create /zk/b/app/name other", 3),
         // The cell is unfinished.
         (
             "rm /zk/b/app/config /zk/b/app/dir/leaf",
-            "zk",
+            unattended,
             "zk acl set world:anyone:ra /zk/b/app/dir",
             0,
         ),
         // The original of a move is back, and its copy is in a cell that is down.
-        (
-            "mv /zk/b/app/config /zk/a/app/moved --yes",
-            "ZK_TIMEOUT= zk --config dead.json",
-            "true",
-            3,
-        ),
+        ("mv /zk/b/app/config /zk/a/app/moved --yes", &in_outage, "true", 3),
     ] {
         let fleet = Fleet::start().await;
         fleet.ok(&format!("zk {change}; {last}; {repair}"));
         fleet.assert_all(&[
-            (&format!("{zk} undo $(cat id) --partial --yes"), 3, ""),
+            (undo, 3, ""),
             ("zk rm /zk/b/app/config; zk acl set world:anyone:cdrwa /zk/b/app/dir", 0, ""),
             ("zk undo $(cat id) --yes", code, ""),
             ("zk cat /zk/b/app/config", 1, "no such node"),

@@ -147,7 +147,7 @@ pub(super) fn while_asking(words: &str, meanwhile: &str) -> String {
 }
 
 /// Returns a script that runs `zk words` on a terminal, and confirms. The output goes to standard error.
-fn confirmed(words: &str) -> String {
+pub(super) fn confirmed(words: &str) -> String {
     let terminal =
         "import os, pty, sys; sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:])))";
     format!("echo y | python3 -c '{terminal}' zk {words} >&2")

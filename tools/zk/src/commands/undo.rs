@@ -412,8 +412,11 @@ pub(super) async fn undo(context: &mut Context, args: UndoArgs) -> Result<(), St
             return Ok(());
         }
     }
+    // Once a cell is back, its copies show whether their originals may be restored.
+    let needs_review = rollback.problems.iter().any(is_withheld)
+        && !rollback.problems.iter().any(Error::is_unavailable);
     match Ending::after_rolling_back(&rollback.problems) {
-        Ending::Unfinished if rollback.problems.iter().any(is_withheld) => print_message(format!(
+        Ending::Unfinished if needs_review => print_message(format!(
             "not rolled back: {}; to review them, run zk undo {} on a terminal, without --yes",
             report::counted_problems(&rollback.problems, 0, "node"),
             listed.id
