@@ -226,8 +226,9 @@ impl Trial {
 
     /// Whether the rule lets `client` have `perm` on the new node `path`, although its parent denies that.
     fn is_excused(&self, path: &str, client: &str, perm: Perms, after: &Tree) -> bool {
-        let is_recipe =
-            ["lock", "elect", "register", "queue"].iter().any(|it| self.script.contains(it));
+        let is_recipe = ["lock", "elect", "register", "queue", "barrier"]
+            .iter()
+            .any(|it| self.script.contains(it));
         let is_shared = allows(&after[parent(path)].acl, "world", Perms::READ | Perms::CREATE);
         if is_shared && (is_recipe || self.caller(cell_of(path)).is_none()) {
             return true;
