@@ -16,7 +16,11 @@ pub(crate) fn parse_acl(entries: &str, password_file: Option<&Path>) -> Result<V
 
 /// Like [`parse_acl`], for a subcommand without `--password-file`.
 pub(crate) fn parse_acl_without_file(entries: &str) -> Result<Vec<Acl>, Stop> {
-    parse(entries, None, "use auth::PERMISSIONS for your own user, or digest:USER:HASH:PERMISSIONS")
+    parse(
+        entries,
+        None,
+        "use digest:USER:HASH:PERMISSIONS, or auth::PERMISSIONS for all users of this session, including that of the cell",
+    )
 }
 
 /// `advice` says what to do if there is no terminal for a password.
